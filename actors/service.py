@@ -121,6 +121,7 @@ class Service:
         self.cork = Cork(asyncio.get_running_loop())
         around.keep_log(self.place("logs"), name)
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._is_stopping = False
         self._server = asyncio.get_running_loop().create_task(self._listen())
         self._server.add_done_callback(self._finished)
         self.hold(self._tell())
@@ -227,6 +228,8 @@ class Service:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
+        if self._is_stopping:  # it would run after the actor's files are closed
+            task.cancel()
         return task
 
     def crash_soon(self, error: Error) -> None:
@@ -235,6 +238,7 @@ class Service:
 
     async def stop(self) -> None:
         """Ends what runs in the background, then the server. Subclasses close their files after that."""
+        self._is_stopping = True
         for task in (*self._tasks,):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -12,6 +12,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
+from raylite.actors import threads
 from raylite.actors.machine import token_hex
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import Spool, SpoolFile
@@ -141,7 +142,7 @@ class Transfers(Generic[T]):
 
 async def _end(transfer: Transfer) -> None:
     await transfer.end()
-    await asyncio.to_thread(transfer.file.remove)
+    await threads.run(transfer.file.remove)
 
 
 class Taken(msgspec.Struct, frozen=True):
@@ -173,7 +174,7 @@ class Export:
             raise self._error
         data = b""
         if self._digest:
-            data = await asyncio.to_thread(self.file.read, offset, limits.TRANSFER_PART_BYTES)
+            data = await threads.run(self.file.read, offset, limits.TRANSFER_PART_BYTES)
         return Part(data, self._copied, self._digest)
 
     async def end(self) -> None:
@@ -182,10 +183,10 @@ class Export:
         await asyncio.wait((self._work,))
 
     async def _copy(self, snapshot: Snapshot) -> None:
-        """On a thread to its end: cancelling would leave that behind, so only `_stop` ends it early."""
+        """Copy the snapshot in a thread. Only `_stop` ends that early."""
         try:
-            await asyncio.shield(asyncio.to_thread(snapshot.copy, self.file.path, self._advance))
-            self._digest = await asyncio.shield(asyncio.to_thread(self.file.digest, self._stop.check))
+            await threads.run(snapshot.copy, self.file.path, self._advance)
+            self._digest = await threads.run(self.file.digest, self._stop.check)
         except Error as error:
             self._error = error
 
@@ -223,7 +224,7 @@ class Exports:
         try:
             taken = await self._take(request)
             try:
-                file = await asyncio.to_thread(self._spool.create, taken.snapshot.size)
+                file = await threads.run(self._spool.create, taken.snapshot.size, discard=SpoolFile.remove)
             except BaseException:  # a cancellation, too; it goes on
                 taken.snapshot.close()
                 raise

@@ -16,6 +16,7 @@ from typing import cast
 
 import msgspec
 
+from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
 from raylite.actors.core import follower as core
@@ -290,7 +291,7 @@ class StoredLogs:
     ) -> None:
         """Answers with the pieces that `read` returns."""
         try:
-            pieces = await asyncio.to_thread(read)
+            pieces = await threads.run(read)
         except Corrupt as error:
             is_held = effect.after == log.base or effect.after.sequence > log.base.sequence
             if is_held and not (log.dropped or log.gave_up):
@@ -397,10 +398,10 @@ class Follower(Service):
         answer = await _answered(reply)
         if isinstance(answer, m.Dropped):
             try:
-                await asyncio.to_thread(remove_copies, self.place(os.path.join("databases", database)))
+                await threads.run(remove_copies, self.place(os.path.join("databases", database)))
             except Unreachable:
                 return m.Unknown(database, 0, dropped=True)
-            await asyncio.to_thread(forget, self.place("past"), database)
+            await threads.run(forget, self.place("past"), database)
         return answer
 
     # The journal
@@ -433,16 +434,8 @@ class Follower(Service):
         await self._tick(self._logs)
 
     async def _open_journal(self, owner: Owner) -> Journal:
-        """Cancelled, it leaves none open: the thread goes on, and takes the journal's lock."""
         work = partial(Journal.open, self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
-        opening = asyncio.ensure_future(asyncio.to_thread(work))
-        try:
-            return await asyncio.shield(opening)
-        except asyncio.CancelledError:
-            for journal in await asyncio.gather(opening, return_exceptions=True):
-                if isinstance(journal, Journal):
-                    journal.close()
-            raise
+        return await threads.run(work, discard=Journal.close)
 
     async def _tick(self, logs: StoredLogs) -> None:
         while True:
@@ -495,14 +488,15 @@ class Follower(Service):
         """So that the copies of all databases that were ever here do not fill this node's disk."""
         leftovers = Leftovers(self.place("databases"))
         while True:
-            await asyncio.to_thread(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
+            await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
 
     async def stop(self) -> None:
         """Ends service, then the journal once all that waits is synced."""
         await super().stop()
-        if self._logs is not None:
-            self._logs.close()
+        logs, self._logs = self._logs, None  # a second stop must not close the descriptors again
+        if logs is not None:
+            logs.close()
 
     async def status(self) -> ActorStatus:
         """How this follower is."""

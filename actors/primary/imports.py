@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack
 
+from raylite.actors import threads
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.sqlite.load import Load
 from raylite.actors.storage.spool import Spool, SpoolFile
@@ -64,11 +65,11 @@ class Import:
             raise OutcomeUnknown(self.database, "this import was run already")
         if request.offset < 0 or request.offset + len(request.data) > self.size:
             raise ParameterError(f"bytes from {request.offset} on are not within the file's {self.size}")
-        await asyncio.to_thread(self.file.write, request.data, request.offset)
+        await threads.run(self.file.write, request.data, request.offset)
 
     async def compare(self, digest: str) -> None:
         """Raises `ParameterError` unless what was written is what was sent."""
-        if await asyncio.to_thread(self.file.digest, self.stop.check) != digest:
+        if await threads.run(self.file.digest, self.stop.check) != digest:
             raise ParameterError("the file's digest is another than at first: it changed while it was sent")
 
     async def end(self) -> None:
@@ -124,7 +125,7 @@ class Imports:
             raise LimitExceeded("the file", request.size, limits.TRANSFER_BYTES, "bytes")
         self._transfers.reserve()
         try:
-            file = await asyncio.to_thread(self._spool.create, request.size)
+            file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
         except BaseException:  # a cancellation, too; it goes on
             self._transfers.release()
             raise

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from pathlib import Path
 
+from raylite.actors import threads
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
@@ -105,7 +106,7 @@ class PrimaryPast:
         place, base = self._place(fork_id), fork_base(fork_id, goal)
         self._hold(_unseed_later(place))
         with contextlib.suppress(Error, OSError):
-            await asyncio.to_thread(Generation.seed, place, fork_id, base, snapshot.clone)
+            await threads.run(Generation.seed, place, fork_id, base, snapshot.clone)
 
     async def take(self) -> Taken:
         """What the database is now, confirmed; whoever asked closes the snapshot."""
@@ -139,7 +140,7 @@ class PrimaryPast:
 async def _unseed_later(place: Path) -> None:
     await asyncio.sleep(limits.SEED_SECONDS)
     with contextlib.suppress(OSError):
-        await asyncio.to_thread(Generation.unseed, place)
+        await threads.run(Generation.unseed, place)
 
 
 class PastMethods:

@@ -8,7 +8,7 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.leader import Leader
@@ -179,10 +179,13 @@ class Primary(PastMethods, Service):
 
     async def _start(self) -> None:
         config = self.config
-        self._directory = await asyncio.to_thread(
-            Directory.claim_or_fresh, self.place(config.directory), limits.LEASE_SECONDS
+        self._directory = await threads.run(
+            Directory.claim_or_fresh,
+            self.place(config.directory),
+            limits.LEASE_SECONDS,
+            discard=Directory.release,
         )
-        spool = await asyncio.to_thread(Spool, self._directory.spool)
+        spool = await threads.run(Spool, self._directory.spool)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
         reign = core.PrimaryCore(
             config.database_id,
@@ -225,9 +228,8 @@ class Primary(PastMethods, Service):
                     self.config.database_id,
                     place,
                 )
-                self._file = await self._thread.run(
-                    partial(PrimaryFile, generation, self._writer, self._hand_over.put)
-                )
+                open_file = partial(PrimaryFile, generation, self._writer, self._hand_over.put)
+                self._file = await threads.join(self._thread.run(open_file), discard=PrimaryFile.close)
             except (StorageFull, Unreachable) as error:
                 self._opening.failed(error)
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from raylite.actors import threads
 from raylite.actors.cold.boot import advance, advance_to, open_archive
 from raylite.actors.core import messages as m
 from raylite.actors.storage.directory import Directory
@@ -39,11 +39,11 @@ async def bring_up(
     What the directory has is used if its record stands in the log by digest and nothing else is in doubt; else the
     file is made anew, from the log's beginning or cold storage. Raises what `read` and `advance` raise.
     """
-    generation = await asyncio.to_thread(Generation.begin, directory, database_id)
+    generation = await threads.run(Generation.begin, directory, database_id)
     try:
         return await _reach(read, advance, generation, place)
     except Corrupt as error:
-        fresh = await asyncio.to_thread(Generation.anew, directory, database_id, str(error))
+        fresh = await threads.run(Generation.anew, directory, database_id, str(error))
         return await _reach(read, advance, fresh, place)
 
 
@@ -64,10 +64,10 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     """
     behind = generation.certain
     with suppress(Unreachable):
-        generation = await asyncio.to_thread(advance, generation, None)
+        generation = await threads.run(advance, generation, None)
         if isinstance(await read(generation.certain), m.Pieces):
             return generation
-    generation = await asyncio.to_thread(advance, generation, base)
+    generation = await threads.run(advance, generation, base)
     if generation.certain == behind:
         raise Unreachable("cold storage", f"followers have trimmed what follows {behind}, it holds nothing")
     return generation
@@ -79,7 +79,7 @@ async def _replay(read: Read, generation: Generation, place: Bookmark) -> Genera
             found = await read(replay.reached)
             if isinstance(found, m.Missing) or not found.pieces:
                 raise Corrupt("a copy", str(replay.reached), "the log does not hold what it was at")
-            await asyncio.to_thread(_write, replay, found.pieces, place)
+            await threads.run(_write, replay, found.pieces, place)
     return generation
 
 

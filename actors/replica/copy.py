@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.cold.boot import advance, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
@@ -85,12 +85,13 @@ class ReplicaCopy:
 
     async def open(self, place: Path) -> Bookmark:
         """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
-        directory = self._directory = await asyncio.to_thread(
-            Directory.claim_or_fresh, place, limits.LEASE_SECONDS
+        directory = self._directory = await threads.run(
+            Directory.claim_or_fresh, place, limits.LEASE_SECONDS, discard=Directory.release
         )
         file = self._file = await self._open(directory)
         self._applier = Applier(file)
-        engine = await self._reader.run(partial(Engine.reader, str(file.database)))
+        opening = self._reader.run(partial(Engine.reader, str(file.database)))
+        engine = await threads.join(opening, discard=Engine.close)
         self._engine = engine
         self._reader.watch(engine, self._stuck)
         self._long_reads = LongReads(
@@ -101,7 +102,8 @@ class ReplicaCopy:
     async def _open(self, directory: Directory) -> ReplicaFile:
         while True:
             try:
-                file = await self._writer.run(partial(self._open_file, directory))
+                opening = self._writer.run(partial(self._open_file, directory))
+                file = await threads.join(opening, discard=ReplicaFile.close)
             except StorageFull as error:
                 self.full = error
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
@@ -152,7 +154,7 @@ class ReplicaCopy:
             )
             return snapshot, file.mark
 
-        return await self._writer.run(taken)
+        return await threads.join(self._writer.run(taken), discard=lambda found: found[0].close())
 
     def read(self, query: Query, seconds: float) -> Found | asyncio.Future[Found]:
         """What a query comes to, and an entry that covers all that it has seen. What is `aside` is for `read_long`.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import Past, execute
 from raylite.actors.core import replica as core
@@ -64,7 +65,7 @@ class Replica(Service):
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
             self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
-        self._exports = Exports(self.name, await asyncio.to_thread(Spool, self._copy.spool), self._snapshot)
+        self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
         self._following = Following(self, config.database, log, self._copy, self._shown)
 
     # Requests

@@ -98,7 +98,8 @@ class LongReads:
     async def close(self) -> None:
         """Ends what runs, and closes all connections."""
         self._closing = True
-        for reader in self._readers:
+        readers, self._readers = self._readers, []
+        for reader in readers:
             closed = reader.thread.run(reader.close)
             while not closed.done():
                 reader.interrupt()  # again, for one that has just begun does not hear it

@@ -1,0 +1,47 @@
+"""Blocking work that must not outlive the task that started it.
+
+Cancelling `asyncio.to_thread` does not stop the thread. The cancelled task then closes a descriptor or releases a
+directory that the thread still uses, and the thread writes into whichever file gets that descriptor next. The functions
+here delay the cancellation until the thread is done. Giving up early would be unsafe, so the work itself must be
+bounded.
+
+Use them when the thread borrows a descriptor, a connection or a locked directory, or returns something that must be
+closed. Plain `asyncio.to_thread` is right only for work that owns everything that it touches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import Callable
+from typing import TypeVar, TypeVarTuple
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+async def run(work: Callable[[*Ts], T], *args: *Ts, discard: Callable[[T], object] | None = None) -> T:
+    """Run `work(*args)` in the loop's default executor and return its result. See `join` for cancellation."""
+    context = contextvars.copy_context()
+    future = asyncio.get_running_loop().run_in_executor(None, lambda: context.run(work, *args))
+    return await join(future, discard=discard)
+
+
+async def join(future: asyncio.Future[T], *, discard: Callable[[T], object] | None = None) -> T:
+    """Return the result of work in another thread. If cancelled, wait for the work to end before raising.
+
+    Args:
+        future: Resolves when the thread is done, like the result of `loop.run_in_executor`.
+        discard: Releases a result that the cancelled caller will never see, such as an open file.
+    """
+    try:
+        await asyncio.wait([future])
+    except asyncio.CancelledError:
+        while not future.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([future])
+        if not future.cancelled() and future.exception() is None and discard is not None:
+            discard(future.result())
+        raise
+    return future.result()
