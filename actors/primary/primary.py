@@ -171,6 +171,19 @@ class Primary(PastMethods, Service):
             raise NotPrimary(self.config.database, 0)
         return await self._duties.replacing.replace(follower, other)
 
+    async def flush(self) -> None:
+        """Return once cold storage holds every confirmed entry, or at once if cold storage is off.
+
+        Raises `NotPrimary` if this primary does not open, and `Unreachable` if the upload fails or times out.
+        """
+        if not self.settings.cold:
+            return
+        await self._opening.wait()
+        leader = self._leader()
+        if leader is None or self.archiving is None:
+            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
+        await self.archiving.flush(leader.confirmed)
+
     def registrar(self) -> Registrar:
         """The registry, which may be this very actor."""
         return self.around.registrar
