@@ -9,8 +9,9 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 from raylite.policies.regions import Regions
+from raylite.policies.versions import DATA_FORMAT
 
-RECORD_VERSION = 1
+RECORD_VERSION = DATA_FORMAT
 _DAY = 24 * 3600.0
 
 
@@ -32,8 +33,9 @@ class Site(msgspec.Struct, frozen=True):
 
 
 class SystemRecord(msgspec.Struct, frozen=True):
-    """Written once when a system is founded. secret: of a cluster that has no Ray token, 64 hex digits.
+    """Written when a system is founded. Only `version`, the format of the data directory, ever changes.
 
+    secret: of a cluster that has no Ray token, 64 hex digits.
     predecessor, rebuilt: of a system that was rebuilt from the cold storage of another one: which one, and up to where
     the registry's database was; "" and None of any other.
     """

@@ -17,11 +17,12 @@ import msgspec
 
 from raylite.actors.follower.segment import LOCK, OWNER, Owner
 from raylite.actors.machine import token_hex
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.system import RECORD_VERSION, SystemRecord
+from raylite.policies.versions import check_stored
 
 T = TypeVar("T")
 
@@ -48,6 +49,12 @@ class Holding(msgspec.Struct, frozen=True):
     journals: tuple[Journal, ...] = ()
 
 
+class _Versioned(msgspec.Struct, frozen=True):
+    """The one field of `system.json` that every format has."""
+
+    version: int
+
+
 class _Numbers(msgspec.Struct, frozen=True):
     """`followers.json`."""
 
@@ -70,6 +77,7 @@ class DataDirectory:
 
     def own(self) -> None:
         """Become its one owner until this process ends; raises `Unreachable` if another process is, else as `make`."""
+        self.check_format()
         self.make()
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -132,6 +140,9 @@ class DataDirectory:
         if found != record:
             owner = f"system {found.system_id}" if found else "nobody"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
+        if self._format() != RECORD_VERSION:  # from here on, earlier releases refuse this directory
+            with full_as_error(self.path):
+                self._replace("system.json", msgspec.json.encode(record))
         if members is not None:
             if self.registry_members() is None:
                 with suppress(FileExistsError):
@@ -148,12 +159,23 @@ class DataDirectory:
         """What there is; raises `Corrupt`."""
         return Holding(self._read_record(), self.registry_members(), self._next_follower(), self._journals())
 
+    def check_format(self) -> None:
+        """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
+        with suppress(Corrupt):  # `holding` reports damage
+            self._format()
+
+    def _format(self) -> int | None:
+        found = self._read("system.json", _Versioned)
+        if found is None:
+            return None
+        check_stored(f"The data directory {self.path}", found.version, RECORD_VERSION)
+        return found.version
+
     def _read_record(self) -> SystemRecord | None:
+        """Return the record with the current version, so that nodes compare equal midway through an upgrade."""
+        self._format()
         found = self._read("system.json", SystemRecord)
-        if found is not None and found.version != RECORD_VERSION:
-            reason = f"it has version {found.version}, this raylite reads {RECORD_VERSION}"
-            raise Corrupt("a data directory", str(self.path / "system.json"), reason)
-        return found
+        return found and msgspec.structs.replace(found, version=RECORD_VERSION)
 
     def registry_members(self) -> Members | None:
         """The first members of the registry's database, None before they are chosen."""

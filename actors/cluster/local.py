@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from raylite.actors.cluster import data_format
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cluster.system import cold_address
@@ -60,6 +61,7 @@ class LocalSystem:
     async def start(self) -> Settings:
         """Founds the system, or goes on with that of this directory; raises as `start_system`."""
         self._loop = asyncio.get_running_loop()
+        await asyncio.to_thread(data_format.check, self._directory.path)
         self._directory.own()
         await asyncio.to_thread(self._directory.await_journals)
         record = self._directory.record((self._directory.holding(),))

@@ -20,7 +20,7 @@ from raylite.policies.limits import COLD_NEAR_SECONDS
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
     """The archive, once it is certain that this node sees what the others see; raises what `marker.check` does."""
     store = open_store(address)
-    marker.check(store, system_id)
+    marker.upgrade(store, system_id)
     return Archive(store, database_id)
 
 

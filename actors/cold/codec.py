@@ -14,6 +14,7 @@ import msgspec
 import zstandard
 
 from raylite.policies.errors import Corrupt
+from raylite.policies.versions import check_stored
 
 T = TypeVar("T")
 
@@ -29,10 +30,10 @@ def check(data: bytes | memoryview) -> bytes:
     return blake2b(data, digest_size=CHECK_BYTES).digest()
 
 
-def seal(magic: bytes, body: msgspec.Struct) -> bytes:
+def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
     """An envelope with that body."""
     encoded = msgspec.msgpack.encode(body)
-    fixed = _FIXED.pack(magic, VERSION, len(encoded))
+    fixed = _FIXED.pack(magic, version, len(encoded))
     return b"".join((fixed, check(fixed + encoded), encoded))
 
 
@@ -40,27 +41,36 @@ def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
     """How long the envelope is that begins with `head`; raises `Corrupt` if none does."""
     if len(head) < ENVELOPE_BYTES:
         raise Corrupt("cold storage", where, f"{len(head)} bytes")
-    found, version, length = _FIXED.unpack_from(head)
-    if found != magic or version != VERSION:
-        raise Corrupt("cold storage", where, f"it begins with {found!r}, version {version}")
+    found, _, length = _FIXED.unpack_from(head)
+    if found != magic:
+        raise Corrupt("cold storage", where, f"it begins with {found!r}")
     return ENVELOPE_BYTES + int(length)
 
 
-def unseal(magic: bytes, data: bytes, kind: type[T], where: str) -> tuple[T, int]:
-    """The body of the envelope at the beginning of `data`, and its length; raises `Corrupt` for any damage."""
+def version_of(data: bytes) -> int:
+    """Return the version of an envelope whose checksum has been verified."""
+    return int(_FIXED.unpack_from(data)[1])
+
+
+def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> tuple[T, int]:
+    """The body of the envelope at the beginning of `data`, and its length.
+
+    Raises `Corrupt` for any damage, and `UnsupportedVersion` for an intact envelope of a version above `newest`.
+    """
     size = sealed_bytes(magic, data, where)
     body = data[ENVELOPE_BYTES:size]
     if len(data) < size or check(data[: _FIXED.size] + body) != data[_FIXED.size : ENVELOPE_BYTES]:
         raise Corrupt("cold storage", where, "its head does not have its checksum")
+    check_stored(f"Cold storage at {where}", version_of(data), newest)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
         raise Corrupt("cold storage", where, str(error)) from error
 
 
-def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str) -> T:
+def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> T:
     """The body of an envelope that is a whole object."""
-    body, size = unseal(magic, data, kind, where)
+    body, size = unseal(magic, data, kind, where, newest)
     if size != len(data):
         raise Corrupt("cold storage", where, f"{len(data)} bytes where {size} must be")
     return body

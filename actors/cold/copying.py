@@ -29,7 +29,7 @@ def copy(source: Store, target: Store, watch: Watch) -> int:
     """
     owner = marker.read(source)
     if target.read(marker.NAME) is not None:
-        marker.check(target, owner.system_id)
+        marker.upgrade(target, owner.system_id)
     there = {one.name for one in target.list(names.DATABASES)}
     manifests = [one for one in source.list(names.DATABASES) if names.is_manifest(one.name)]
     # Listed later, these are all that the manifests need.

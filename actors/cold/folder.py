@@ -148,6 +148,14 @@ def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
     return FolderStore(Path(address), seconds)
 
 
+def open_existing(address: str, seconds: float = COLD_CALL_SECONDS) -> Store | None:
+    """Open a store only to read it, without creating or tidying its folder. Return None if there is no such folder."""
+    if "://" in address:
+        return open_store(address, seconds)
+    path = Path(address).expanduser().resolve()
+    return ObjectStore(str(path), LocalStore(path), seconds) if os.path.isdir(path) else None
+
+
 def _discard(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink(missing_ok=True)

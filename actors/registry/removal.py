@@ -174,5 +174,5 @@ class ColdRemoval:
 
     def _open(self) -> Store:
         store = self._open_at(self._settings.cold)
-        marker.check(store, self._settings.system_id)
+        marker.upgrade(store, self._settings.system_id)
         return store

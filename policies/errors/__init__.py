@@ -25,6 +25,7 @@ from raylite.policies.errors.invalid import (
     ParameterError,
     QueryNotFound,
     StatementError,
+    UnsupportedVersion,
 )
 from raylite.policies.errors.outcome import (
     Corrupt,
@@ -78,6 +79,7 @@ __all__ = [
     "Unauthorized",
     "Unavailable",
     "Unreachable",
+    "UnsupportedVersion",
     "decode",
     "encode",
 ]

@@ -155,3 +155,19 @@ class InvalidName(Invalid):
 
     def __str__(self) -> str:
         return f"{self.name!r} is not a valid name: {self.rule}."
+
+
+class UnsupportedVersion(Invalid):
+    """Stored data or another process has a version that this release does not support. This is never damage.
+
+    Fields: what was met; its version, such as "format version 4"; a clause that says what this side supports; advice.
+    """
+
+    http_status = 409
+
+    def __init__(self, what: str, found: str, supported: str, advice: str) -> None:
+        super().__init__(what, found, supported, advice)
+        self.what, self.found, self.supported, self.advice = what, found, supported, advice
+
+    def __str__(self) -> str:
+        return f"{self.what} has {self.found}, but {self.supported}. {self.advice}"

@@ -129,7 +129,7 @@ async def has_begun(archiving: Archiving) -> bool:
 def first(tmp_path: Path) -> WholeSystem:
     """A system that is founded as they are."""
     cold = tmp_path / "cold"
-    record = SystemRecord(1, "first", "0123456789abcdef", "secret")
+    record = SystemRecord(RECORD_VERSION, "first", "0123456789abcdef", "secret")
     marker.claim(open_store(str(cold)), Marker(record.system_id, record.registry_id))
     return WholeSystem(tmp_path / "first", cold, record)
 

@@ -18,10 +18,10 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.follower.segment import Owner
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import SystemRecord
+from raylite.policies.system import RECORD_VERSION, SystemRecord
 
 REGISTRY = "c01dc01d"
-OLD = SystemRecord(1, "old", REGISTRY, "secret")
+OLD = SystemRecord(RECORD_VERSION, "old", REGISTRY, "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 
 

@@ -16,7 +16,15 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.system import Node, RegistryPlan, Settings, Site, SystemRecord, follower_number
+from raylite.policies.system import (
+    RECORD_VERSION,
+    Node,
+    RegistryPlan,
+    Settings,
+    Site,
+    SystemRecord,
+    follower_number,
+)
 
 
 def _nodes(*regions: str) -> list[Node]:
@@ -107,7 +115,9 @@ def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody()
 
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
-    ours, theirs = (SystemRecord(1, system, "registry", "secret") for system in ("system", "other"))
+    ours, theirs = (
+        SystemRecord(RECORD_VERSION, system, "registry", "secret") for system in ("system", "other")
+    )
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [], [1], [])
     held["node-1"] = Holding(record=theirs)
@@ -163,7 +173,7 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     """It was told of those of now. Other disks have the first ones, and no follower was started anywhere any more."""
     first, later = (Members((Member("follower:0", one),)) for one in ("first", "later"))
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(1, "system", "registry", "secret")
+    record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
     there, kept = _nodes("enam", "weur"), list[object]()
     held = {there[0].id: Holding(record, first, 5, (_journal(0, "node-0"),)), there[1].id: Holding()}
 
@@ -200,7 +210,7 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
 ) -> None:
     """Ray gives it what the first process got. A member whose node was away could not be replaced any more."""
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(1, "system", "registry", "secret")
+    record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
     held = {there[0].id: Holding(record, None, 6, (_journal(0, "node-0"),))}
     first, late = Site("follower:0", "node-0", "enam"), Site("follower:5", "lost", "weur")

@@ -1,0 +1,36 @@
+"""The versions of this release: its own, that of the data it stores and that of the protocol it speaks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.policies.errors import UnsupportedVersion
+
+RELEASE: Final = "0.2.0"
+
+DATA_FORMAT: Final = 3
+"""The format of a data directory and of cold storage (docs/formats.md).
+
+Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
+"""
+
+PROTOCOL: Final = 4
+"""The version of the messages and actor calls between processes. All processes of a cluster must have the same."""
+
+
+def check_stored(what: str, found: int, newest: int) -> None:
+    """Raise `UnsupportedVersion` unless stored data has a version from 1 to `newest`."""
+    if not 1 <= found <= newest:
+        raise unknown_format(
+            what, f"format version {found}", "version 1" if newest == 1 else f"versions 1 to {newest}"
+        )
+
+
+def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
+    """Return the error for stored data that is intact, but that this release cannot read."""
+    return UnsupportedVersion(
+        what,
+        found,
+        f"raylite {RELEASE} reads {supported}",
+        "It was left unchanged. Install the release that wrote it, or a later one.",
+    )
