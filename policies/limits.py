@@ -262,6 +262,10 @@ COLD_OBJECT_BYTES = 256 << 20
 """No larger object is read whole."""
 COLD_CALL_SECONDS = 60.0
 """One call to the object store, its own retries included."""
+COLD_CONFLICT_ATTEMPTS = 5
+"""Attempts of a put that conflicts with a concurrent request (HTTP 409)."""
+COLD_CONFLICT_SECONDS = 0.1
+"""The longest pause before the second attempt. It doubles for each further attempt."""
 COLD_HANGING_CALLS = 16
 """Calls past their deadline that have not come back; with so many, no new one is made."""
 COLD_READS_AHEAD = 4

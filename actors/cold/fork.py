@@ -17,6 +17,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, Plan
 from raylite.actors.cold.codec import seal
 from raylite.actors.cold.manifest import Manifest, State, Tail, read_manifest, write_manifest
+from raylite.actors.cold.store import fetch_small
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_RUN_SECONDS
@@ -52,6 +53,8 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     pin = seal(_PIN, Pin(fork_id, str(goal)))
     for owner in sorted(manifest.owners):
         archive.store.put(names.pin_name(owner, fork_id), pin)
+        # Without the pin, retention would delete objects that the fork needs.
+        fetch_small(archive.store, names.pin_name(owner, fork_id))
     _check_still_there(archive, plan)
     if clock() > end:
         raise Unreachable(f"cold storage {archive.store.address}", f"a fork took over {COLD_RUN_SECONDS:g} s")

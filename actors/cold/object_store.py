@@ -10,7 +10,6 @@ import functools
 import os
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -25,8 +24,14 @@ from obstore.store import from_url
 
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.machine import token_hex
+from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
-from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
+from raylite.policies.limits import (
+    COLD_CALL_SECONDS,
+    COLD_CONFLICT_ATTEMPTS,
+    COLD_CONFLICT_SECONDS,
+    COLD_LEFTOVER_SECONDS,
+)
 
 if TYPE_CHECKING:  # names that obstore has for checkers only
     from obstore.store import ClientConfig, RetryConfig
@@ -46,6 +51,8 @@ _FAR: Final = 1 << 62
 _OS_ERROR: Final = re.compile(r"\(os error (\d+)\)")
 _SAID: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
+_EXISTS: Final = "412 Precondition Failed"
+_CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
 _FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _REFUSED: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
@@ -63,13 +70,36 @@ class ObjectStore:
         return self._address
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Store.put`: one conditional request, which the provider answers once the object is durable."""
+        """See `Store.put`: a conditional request, which the provider answers once the object is durable."""
 
         def make() -> None:
-            with suppress(AlreadyExistsError):
-                obstore.put(self._backend, name, data, mode="create", use_multipart=False)
+            for attempt in range(COLD_CONFLICT_ATTEMPTS):
+                if attempt:
+                    machine.here.sleep(_CONFLICT_BACKOFF.delay(attempt - 1, machine.here.random()))
+                if self._create(name, data):
+                    return
+            reason = (
+                f"{name} was not stored: {COLD_CONFLICT_ATTEMPTS} attempts conflicted with other requests"
+            )
+            raise Unreachable(f"cold storage {self._address}", reason)
 
         self._run(make)
+
+    def _create(self, name: str, data: bytes) -> bool:
+        """Send one conditional put. Return whether the object exists afterwards."""
+        try:
+            obstore.put(self._backend, name, data, mode="create", use_multipart=False)
+        except AlreadyExistsError as error:
+            # obstore raises this for 409 too, which on S3 only says that another request was in progress.
+            return _EXISTS in str(error) or self._exists(name)
+        return True
+
+    def _exists(self, name: str) -> bool:
+        try:
+            obstore.head(self._backend, name)
+        except FileNotFoundError:
+            return False
+        return True
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """See `Store.read`."""

@@ -15,6 +15,7 @@ import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store, fetch_small
 from raylite.actors.core.log import Base
@@ -83,9 +84,21 @@ class Rescue:
         """The log goes on from what lies aside: all see it from here on. Cut anywhere, the next call goes on."""
         aside = [one.name for one in self._store.list(self._aside.rstrip("/"))]
         for name in aside:
-            self._store.put(name.replace(self._aside, self._log), fetch_small(self._store, name))
+            self._copy_to_log(name)
         for name in aside:
             self._store.delete(name)
+
+    def _copy_to_log(self, name: str) -> None:
+        """Copy a rescued segment into the log and read it back. Replace a damaged object of the same name."""
+        target, data = name.replace(self._aside, self._log), fetch_small(self._store, name)
+        segment = names.SegmentName.parse(target)
+        self._store.put(target, data)
+        try:
+            SegmentReader(self._store).verified(segment)
+        except Corrupt:
+            self._store.delete(target)
+            self._store.put(target, data)
+            SegmentReader(self._store).verified(segment)
 
     def _put_aside(self, name: str) -> str:
         return name.replace(self._log, self._aside)

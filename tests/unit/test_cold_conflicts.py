@@ -1,0 +1,105 @@
+"""A put counts only if the object exists, and a source is deleted only after its copy was read back."""
+
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from obstore.store import S3Store
+from tests.unit.cold_world import DATABASE, Log, MemoryStore, new_run
+
+from raylite.actors import machine
+from raylite.actors.cold import names
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.fork import fork
+from raylite.actors.cold.object_store import ObjectStore
+from raylite.actors.cold.rebuild import Rescue
+from raylite.policies import limits
+from raylite.policies.errors import Corrupt, Unreachable
+
+
+class ScriptedS3(BaseHTTPRequestHandler):
+    def answer(self):
+        self.rfile.read(int(self.headers["content-length"] or 0))
+        self.server.requests.append(self.command)
+        self.send_response(self.server.statuses.pop(0))
+        self.send_header("content-length", "0")
+        self.send_header("etag", '"1"')
+        self.send_header("last-modified", self.date_time_string())
+        self.end_headers()
+
+    do_PUT = do_HEAD = answer
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def s3(monkeypatch):
+    monkeypatch.setattr(type(machine.here), "sleep", lambda *_: None)
+    with ThreadingHTTPServer(("127.0.0.1", 0), ScriptedS3) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        backend = S3Store(
+            "bucket",
+            endpoint=f"http://127.0.0.1:{server.server_port}",
+            region="us-east-1",
+            access_key_id="dummy",
+            secret_access_key="dummy",
+            client_options={"allow_http": True},
+        )
+        server.requests, server.store = [], ObjectStore("s3://bucket", backend)
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("statuses", "requests"),
+    [([409, 404, 200], ["PUT", "HEAD", "PUT"]), ([409, 200], ["PUT", "HEAD"]), ([412], ["PUT"])],
+)
+def test_put_returns_once_the_object_exists(s3, statuses, requests):
+    s3.statuses = list(statuses)
+    s3.store.put("name", b"data")
+    assert s3.requests == requests
+
+
+def test_put_fails_after_repeated_conflicts(s3):
+    s3.statuses = [409, 404] * limits.COLD_CONFLICT_ATTEMPTS
+    with pytest.raises(Unreachable, match="was not stored"):
+        s3.store.put("name", b"data")
+    assert not s3.statuses
+
+
+@pytest.fixture
+def rescued(tmp_path):
+    """Yield a store with one rescued segment, and the name of that segment in the log."""
+    store = MemoryStore()
+    archive = Archive(Rescue(store, DATABASE), DATABASE)
+    archive.found(new_run())
+    with Log(tmp_path / "log") as log:
+        log.begin()
+        log.grow(2, 100)
+        yield store, archive.upload(log.start, log.pieces(0, len(log.entries)))
+
+
+def test_rescued_segment_is_kept_if_its_copy_is_missing(rescued):
+    store, _ = rescued
+    store.put = lambda name, data: None
+    with pytest.raises(Corrupt):
+        Rescue(store, DATABASE).keep()
+    assert store.list(names.rescue_folder(DATABASE))
+
+
+def test_rescued_segment_replaces_a_damaged_object_of_the_same_name(rescued):
+    store, segment = rescued
+    store.put(str(segment), b"damaged")
+    Rescue(store, DATABASE).keep()
+    assert Archive(store, DATABASE).held().newest.bookmark == segment.last
+
+
+def test_fork_fails_if_its_pin_is_missing(rescued):
+    store, segment = rescued
+    Rescue(store, DATABASE).keep()
+    put = store.put
+    store.put = lambda name, data: None if "/forks/" in name else put(name, data)
+    with pytest.raises(Corrupt, match="no such object"):
+        fork(Archive(store, DATABASE), "child", segment.last, lambda: 0.0)
+    assert not store.list(names.folder("child"))
