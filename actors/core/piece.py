@@ -20,8 +20,10 @@ from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import CLOCK_SECONDS, PIECE_BYTES
 from raylite.policies.quorum import Members
+from raylite.policies.versions import check_stored
 
 VERSION = 2
+"""New pieces have this version. Digests cover a piece's bytes, so older pieces are never converted."""
 _HEADER = struct.Struct(">BBBBIQIQIIII")
 _LAST = 1
 
@@ -56,6 +58,7 @@ class Header(msgspec.Struct, frozen=True):
     page_size: int
     database_pages: int
     extra: bytes = b""
+    version: int = VERSION
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -81,7 +84,7 @@ def encode(header: Header, pages: Pages) -> bytes:
     """The bytes of a piece."""
     count = len(pages.numbers)
     head = _HEADER.pack(
-        VERSION, header.kind, _LAST if header.last else 0, 0, header.epoch, header.sequence, header.number,
+        header.version, header.kind, _LAST if header.last else 0, 0, header.epoch, header.sequence, header.number,
         header.time_us, header.page_size, header.database_pages, len(header.extra), count,
     )  # fmt: skip
     return b"".join((head, header.extra, struct.pack(f">{count}I", *pages.numbers), *pages.contents))
@@ -94,7 +97,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
         _HEADER.unpack_from(encoded)
     )
-    if version != VERSION or kind not in _KINDS or flags & ~_LAST or zero:
+    if not 1 <= version <= VERSION or kind not in _KINDS or flags & ~_LAST or zero:
         where = _where(epoch, sequence, number)
         raise Corrupt("a piece", where, f"version {version}, kind {kind}, flags {flags}")
     expected = _HEADER.size + extra + count * (4 + page_size)
@@ -103,9 +106,28 @@ def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
         raise Corrupt("a piece", where, f"{len(encoded)} bytes, its header says {expected}")
     blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
     header = Header(
-        _KINDS[kind], flags == _LAST, epoch, sequence, number, time_us, page_size, database_pages, blob
+        _KINDS[kind],
+        flags == _LAST,
+        epoch,
+        sequence,
+        number,
+        time_us,
+        page_size,
+        database_pages,
+        blob,
+        version,
     )
     return header, count
+
+
+def check_version(encoded: bytes | memoryview, what: str) -> None:
+    """Raise `UnsupportedVersion` for a stored piece of an unknown version.
+
+    Call this once a checksum has shown the bytes to be intact. Without one, `decode_header` cannot tell a new version
+    from a flipped bit.
+    """
+    if encoded:
+        check_stored(what, encoded[0], VERSION)
 
 
 def _where(epoch: int, sequence: int, number: int) -> str:
@@ -140,7 +162,11 @@ def runs(pages: Pages) -> Iterator[tuple[int, bytes]]:
 
 def notes_of(header: Header) -> bytes:
     """The notes that this piece carries of writes with a key, see `Keys`; empty if it carries none."""
-    return b"" if header.kind is Kind.MEMBERS else header.extra
+    if header.kind is Kind.MEMBERS or not header.extra:
+        return b""
+    if header.version == 1:  # one bare note instead of an array of notes
+        return msgspec.msgpack.encode([header.extra])
+    return header.extra
 
 
 def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:

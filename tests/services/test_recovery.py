@@ -29,6 +29,7 @@ from raylite.policies.errors import BookmarkError, Corrupt, Error, ForeignDirect
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt, Recovery
 from raylite.policies.system import (
+    RECORD_VERSION,
     REGISTRY,
     REGISTRY_DATABASE,
     Node,
