@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 
-from raylite.actors.registry.tokens import TABLE as TOKENS
+from raylite.actors.registry import schema
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
@@ -17,40 +16,11 @@ from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
     NotAllowed,
-    OutcomeUnknown,
 )
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, Value
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 
-TABLES = {
-    "databases": """
-CREATE TABLE databases (
-  id TEXT PRIMARY KEY, name TEXT NOT NULL UNIQUE, members BLOB, region TEXT NOT NULL,
-  replicas TEXT NOT NULL, replication TEXT NOT NULL, created_us INTEGER NOT NULL
-) STRICT
-""",
-    "forks": """
-CREATE TABLE forks (
-  id TEXT PRIMARY KEY, parent TEXT NOT NULL, bookmark TEXT NOT NULL, time_us INTEGER NOT NULL
-) STRICT
-""",
-    "deleted": """
-CREATE TABLE deleted (id TEXT PRIMARY KEY, members BLOB, deleted_us INTEGER NOT NULL) STRICT
-""",
-    "told": "CREATE TABLE told (id TEXT PRIMARY KEY) STRICT",
-    "former": """
-CREATE TABLE former (
-  id TEXT PRIMARY KEY, name TEXT NOT NULL, region TEXT NOT NULL, replication TEXT NOT NULL, became TEXT NOT NULL
-) STRICT
-""",
-    "asleep": """
-CREATE TABLE asleep (id TEXT PRIMARY KEY, since_us INTEGER NOT NULL) STRICT
-""",
-    "rebuilt": "CREATE TABLE rebuilt (id TEXT PRIMARY KEY, rebuilt TEXT NOT NULL) STRICT",
-    "systems": "CREATE TABLE systems (id TEXT PRIMARY KEY) STRICT",
-    "tokens": TOKENS,
-}
 COLUMNS = "id, name, members, region, replicas, replication, created_us"
 _ENTRIES = (
     f"SELECT {COLUMNS}, parent, bookmark, time_us, since_us, rebuilt FROM databases"
@@ -84,11 +54,8 @@ class Catalogue:
         self._database_id, self._ask = database_id, ask
 
     async def prepare(self) -> None:
-        """Makes the tables that are missing, however long that takes; writes nothing if none is, for lack of room."""
-        tables = "SELECT name FROM sqlite_schema WHERE type = 'table'"
-        while missing := TABLES.keys() - {row[0] for row in await self.run(tables)}:
-            with contextlib.suppress(OutcomeUnknown):
-                await self._run_all(*(Statement(TABLES[name], ()) for name in sorted(missing)))
+        """See `schema.migrate`."""
+        await schema.migrate(self._run_all)
 
     async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
         """A new database, asleep; raises `DatabaseExists`, or `NotAllowed` for a fork that was given up meanwhile.

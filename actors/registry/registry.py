@@ -34,8 +34,10 @@ from raylite.policies.errors import (
     Error,
     NoQuorum,
     NotAllowed,
+    StorageFull,
     Unavailable,
     Unreachable,
+    UnsupportedVersion,
 )
 from raylite.policies.names import database_name
 from raylite.policies.placement import crowded, primary_region
@@ -94,6 +96,8 @@ class Registry(TokenMethods, Primary):
         )
         self._publication = Publication(self._catalogue, cluster, self.ready)
         self._ready = asyncio.Event()
+        self._decided = asyncio.Event()
+        self._unopened: StorageFull | UnsupportedVersion | None = None
         self._due, self._deleted = asyncio.Event(), asyncio.Event()
         self._regions = set[str]()
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
@@ -105,8 +109,8 @@ class Registry(TokenMethods, Primary):
     async def status(self) -> ActorStatus:
         """How its database is, and what it could not do for others."""
         found = await super().status()
-        cold = (self._rebuilding.problem, self._cold_removal.problem)
-        others = (*filter(None, cold), *self._surveyor.problems, *self._databases.problems)
+        own = (str(self._unopened or ""), self._rebuilding.problem, self._cold_removal.problem)
+        others = (*filter(None, own), *self._surveyor.problems, *self._databases.problems)
         return msgspec.structs.replace(found, problems=(*found.problems, *others))
 
     async def stop(self) -> None:
@@ -123,9 +127,15 @@ class Registry(TokenMethods, Primary):
                 await self._catalogue.prepare()
                 await self._rebuilding.run()
                 await self._databases.review()
+                self._unopened = None
                 self._ready.set()
+                self._decided.set()
             except NoQuorum:  # of the followers that it was opened with some have just gone
                 await asyncio.sleep(limits.RETRY_SECONDS)
+            except (StorageFull, UnsupportedVersion) as error:  # a restart would not help: tell callers why
+                self._unopened = error
+                self._decided.set()
+                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._due.set()
         self.hold(self._remove())
         self.hold(self._cold_removal.run())
@@ -138,11 +148,13 @@ class Registry(TokenMethods, Primary):
         """
         try:
             async with asyncio.timeout(limits.QUERY_SECONDS):
-                await self._ready.wait()
+                await self._decided.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
             doing = found or ("it is taking over" if self.relay else "another process has its directory")
             raise Unreachable(REGISTRY, f"its database is not open yet ({doing})") from None
+        if self._unopened is not None:
+            raise self._unopened.with_traceback(None)
         until = boottime() + limits.CONFIRM_SECONDS
         while boottime() < until:
             if self._has_quorum():

@@ -10,13 +10,6 @@ from raylite.policies.errors import ConstraintError, NotAllowed
 from raylite.policies.query import Value
 from raylite.policies.tokens import Scope, Token
 
-TABLE = """
-CREATE TABLE tokens (
-  id TEXT PRIMARY KEY, name TEXT NOT NULL UNIQUE, digest BLOB NOT NULL, scope TEXT NOT NULL,
-  database_id TEXT NOT NULL, created_us INTEGER NOT NULL, expires_us INTEGER NOT NULL
-) STRICT
-"""
-
 Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs one statement with its values in the catalogue, durably; its rows."""
 

@@ -1,0 +1,77 @@
+"""The catalogue's schema, as numbered migrations.
+
+To change the schema, append a migration and raise `DATA_FORMAT`. Never edit a migration that has been released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raylite.policies.errors import ConstraintError, OutcomeUnknown
+from raylite.policies.query import Statement, Value
+from raylite.policies.versions import check_stored
+
+Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+"""Runs statements in one durable transaction, and returns the rows of the last."""
+
+MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
+    # 1 and 2: formats 1 and 2 have these tables but record no number, hence IF NOT EXISTS.
+    (
+        """CREATE TABLE IF NOT EXISTS databases (
+          id TEXT PRIMARY KEY, name TEXT NOT NULL UNIQUE, members BLOB, region TEXT NOT NULL,
+          replicas TEXT NOT NULL, replication TEXT NOT NULL, created_us INTEGER NOT NULL
+        ) STRICT""",
+        """CREATE TABLE IF NOT EXISTS forks (
+          id TEXT PRIMARY KEY, parent TEXT NOT NULL, bookmark TEXT NOT NULL, time_us INTEGER NOT NULL
+        ) STRICT""",
+        "CREATE TABLE IF NOT EXISTS deleted (id TEXT PRIMARY KEY, members BLOB, deleted_us INTEGER NOT NULL) STRICT",
+        "CREATE TABLE IF NOT EXISTS asleep (id TEXT PRIMARY KEY, since_us INTEGER NOT NULL) STRICT",
+        "CREATE TABLE IF NOT EXISTS rebuilt (id TEXT PRIMARY KEY, rebuilt TEXT NOT NULL) STRICT",
+        "CREATE TABLE IF NOT EXISTS systems (id TEXT PRIMARY KEY) STRICT",
+        """CREATE TABLE IF NOT EXISTS tokens (
+          id TEXT PRIMARY KEY, name TEXT NOT NULL UNIQUE, digest BLOB NOT NULL, scope TEXT NOT NULL,
+          database_id TEXT NOT NULL, created_us INTEGER NOT NULL, expires_us INTEGER NOT NULL
+        ) STRICT""",
+    ),
+    (
+        "CREATE TABLE IF NOT EXISTS told (id TEXT PRIMARY KEY) STRICT",
+        """CREATE TABLE IF NOT EXISTS former (
+          id TEXT PRIMARY KEY, name TEXT NOT NULL, region TEXT NOT NULL, replication TEXT NOT NULL, became TEXT NOT NULL
+        ) STRICT""",
+    ),
+)
+
+_HISTORY: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
+
+
+async def migrate(run: Run, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
+    """Apply the migrations that the catalogue lacks. Write nothing if it is current, so that a full disk can be read.
+
+    The migrations commit in one transaction with their numbers. A crash leaves all of them or none, and the primary key
+    rejects a second attempt after an unknown outcome.
+
+    Raises:
+        UnsupportedVersion: A later release has migrated the catalogue.
+    """
+    while (applied := await _applied(run)) < len(migrations):
+        statements = [Statement(_HISTORY, ())]
+        for number, migration in enumerate(migrations[applied:], applied + 1):
+            statements.append(Statement("INSERT INTO migrations VALUES (?)", (number,)))
+            statements += [Statement(sql, ()) for sql in migration]
+        try:
+            await run(*statements)
+        except OutcomeUnknown:
+            continue
+        except ConstraintError:
+            if await _applied(run) == applied:  # the migration itself failed
+                raise
+    check_stored("The catalogue", applied, len(migrations))
+
+
+async def _applied(run: Run) -> int:
+    if not await run(Statement("SELECT 1 FROM sqlite_schema WHERE name = 'migrations'", ())):
+        return 0
+    ((number,),) = await run(Statement("SELECT max(number) FROM migrations", ()))
+    assert isinstance(number, int), "the table is created with its first row"
+    return number

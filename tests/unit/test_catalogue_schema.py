@@ -1,0 +1,53 @@
+"""Each catalogue migration is applied once and atomically."""
+
+import asyncio
+
+import pytest
+from tests.unit.catalogue_database import CatalogueDatabase
+
+from raylite.actors.registry.schema import MIGRATIONS, migrate
+from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
+
+COUNTER = (*MIGRATIONS, ("CREATE TABLE counter (n NOT NULL)", "INSERT INTO counter VALUES (0)"))
+INCREMENT = "UPDATE counter SET n = n + 1"
+
+
+@pytest.fixture
+def catalogue(tmp_path):
+    database = CatalogueDatabase(tmp_path / "catalogue")
+    asyncio.run(migrate(database.catalogue._run_all, COUNTER))
+    yield database.catalogue
+    database.engine.close()
+
+
+def state(catalogue):
+    return asyncio.run(catalogue.run("SELECT n, (SELECT max(number) FROM migrations) FROM counter"))[0]
+
+
+@pytest.mark.parametrize("fate", ["lost", "committed", "committed late"])
+def test_migration_with_unknown_outcome_is_applied_once(catalogue, fate):
+    attempts = []
+
+    async def run(*statements):
+        if len(statements) > 1:
+            attempts.append(statements)
+            if (fate, len(attempts)) in (("committed", 1), ("committed late", 2)):
+                await catalogue._run_all(*attempts[0])
+            if len(attempts) == 1:
+                raise OutcomeUnknown("_registry", "no reply")
+        return await catalogue._run_all(*statements)
+
+    asyncio.run(migrate(run, (*COUNTER, (INCREMENT,))))
+    assert state(catalogue) == (1, len(COUNTER) + 1)
+
+
+def test_migration_that_fails_halfway_changes_nothing(catalogue):
+    with pytest.raises(ConstraintError):
+        asyncio.run(migrate(catalogue._run_all, (*COUNTER, (INCREMENT, "UPDATE counter SET n = NULL"))))
+    assert state(catalogue) == (0, len(COUNTER))
+
+
+def test_catalogue_of_a_later_release_is_refused(catalogue):
+    with pytest.raises(UnsupportedVersion, match=f"version {len(COUNTER)}, .* 1 to {len(MIGRATIONS)}"):
+        asyncio.run(catalogue.prepare())
+    assert state(catalogue) == (0, len(COUNTER))
