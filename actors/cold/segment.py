@@ -15,7 +15,7 @@ import msgspec
 
 from raylite.actors.cold.codec import CHECK_BYTES, check, pack, seal, unpack, unseal
 from raylite.actors.cold.names import SegmentName, is_id
-from raylite.actors.core.piece import decode_header, describe
+from raylite.actors.core.piece import check_version, decode_header, describe
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_BLOCK_BYTES, COLD_OBJECT_BYTES
@@ -173,6 +173,7 @@ def _entry(previous: Bookmark, encoded: bytes, block: int, offset: int) -> Entry
 
 
 def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -> None:
+    check_version(encoded, f"A log entry in cold storage at {where}")
     try:
         found = _entry(previous, encoded, entry.block, entry.offset)
     except Corrupt as error:

@@ -22,6 +22,7 @@ from raylite.actors.storage.files import Files, full_as_error
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
+from raylite.policies.versions import check_stored
 
 NAME = "checkpoint"
 _NEW_NAME = "checkpoint.new"
@@ -163,15 +164,14 @@ def encoded(checkpoint: Checkpoint) -> bytes:
 
 
 def decode(data: bytes) -> Checkpoint:
-    """The checkpoint in these bytes; raises `Corrupt` if there is none."""
+    """The checkpoint in these bytes; raises `Corrupt` if there is none, or `UnsupportedVersion`."""
     if len(data) < _HEAD.size:
         raise Corrupt("a journal's checkpoint", "its head", f"{len(data)} bytes")
     magic, version, checksum = _HEAD.unpack_from(data)
     payload = data[_HEAD.size :]
-    if magic != _MAGIC or version != _VERSION or zlib.crc32(payload) != checksum:
-        raise Corrupt(
-            "a journal's checkpoint", "its head", f"version {version}, or the checksum does not fit"
-        )
+    if magic != _MAGIC or zlib.crc32(payload) != checksum:
+        raise Corrupt("a journal's checkpoint", "its head", "the checksum does not fit")
+    check_stored("A journal checkpoint", version, _VERSION)
     try:
         return msgspec.msgpack.decode(payload, type=Checkpoint)
     except (ValueError, RecursionError) as error:

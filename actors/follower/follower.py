@@ -42,7 +42,15 @@ from raylite.actors.stream.connection import Connection, Cork, Later
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
-from raylite.policies.errors import Corrupt, Error, ForeignDirectory, StorageFailed, StorageFull, Unreachable
+from raylite.policies.errors import (
+    Corrupt,
+    Error,
+    ForeignDirectory,
+    StorageFailed,
+    StorageFull,
+    Unreachable,
+    UnsupportedVersion,
+)
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings
 
@@ -409,15 +417,15 @@ class Follower(Service):
     async def _open(self) -> None:
         """Reads the journal, again and again while the disk is full; whatever it recovered is durable.
 
-        In another follower's directory, or in one that does not say whose it is, it never opens: it answers nothing,
-        and `status` says why.
+        It never opens in another follower's directory, in one without an owner, or in one of an unknown version. It
+        then answers nothing, and `status` says why.
         """
         owner = Owner(self.name, self.settings.system_id)
         while self._logs is None:
             try:
                 journal = await self._open_journal(owner)
                 self._logs = StoredLogs(journal, self.hold, self.around.crash, self.cork)
-            except (ForeignDirectory, Corrupt) as error:
+            except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
                 self._unopened = error
                 self._tried.set()
                 return

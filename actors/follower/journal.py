@@ -17,6 +17,7 @@ from pathlib import Path
 from raylite.actors import machine
 from raylite.actors.core.log import HeldLog, Location, Part
 from raylite.actors.follower import checkpoint as log_checkpoint
+from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept
 from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
@@ -96,6 +97,7 @@ class Journal:
 
         Raises `Unreachable` if another process keeps the directory, `ForeignDirectory` if it is another follower's,
         `StorageFull` if not even what was not yet certainly synced can be stored again, `OSError` if the disk fails.
+        Raises `UnsupportedVersion`, with nothing changed, if any part has an unknown version.
         """
         files = files or RealFiles()
         recovery = Recovery()
@@ -103,6 +105,11 @@ class Journal:
             lock = claim(files, directory, owner, lock_seconds)
             undo.callback(files.close, lock)
             fresh = recovery.run(files, directory, segments.numbers(files, directory), salt())
+            log_checkpoint.remove_before(files, directory, recovery.superseded)
+            if fresh.last:
+                _give_back(files, directory, fresh)
+            if recovery.found_damage:  # before the new segment records that logs are given up
+                quarantine.keep(files, directory)
             current = _start(files, directory, fresh, segment_bytes)
             log_checkpoint.keep_room(files, directory)
             undo.pop_all()
@@ -323,8 +330,6 @@ def _damaged(location: Location, reason: str) -> Corrupt:
 
 def _start(files: Files, directory: Path, fresh: Fresh, segment_bytes: int) -> OpenSegment:
     """The segment that the journal goes on with, durable. With little room it is smaller, so that reads go on."""
-    if fresh.last:
-        _give_back(files, directory, fresh)
     least = FIRST + len(fresh.body)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
     descriptor = segments.create(files, directory, fresh.header, fresh.body, [*sizes, least])

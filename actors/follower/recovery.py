@@ -27,6 +27,7 @@ from raylite.actors.follower.segment import (
     Kind,
     Parts,
     Record,
+    check_readable,
     decode_head,
     decode_header,
     path_of,
@@ -52,21 +53,33 @@ class Fresh(msgspec.Struct, frozen=True):
 
 
 class Recovery:
-    """Applies segments in order. `states`: every database that the journal knows; `salts`: by segment."""
+    """Applies segments in order, and writes nothing.
+
+    states: every database that the journal knows. salts: by segment. superseded: segments that the checkpoint has
+    replaced. found_damage: whether a file is unreadable, or a log is given up that no earlier start gave up.
+    """
 
     def __init__(self) -> None:
         self.states: dict[str, Recovered] = {}
         self.salts: dict[int, bytes] = {}
+        self.superseded: list[Path] = []
+        self.found_damage = False
 
     def run(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes) -> Fresh:
-        """Reads the checkpoint and all segments, if any; what is returned must be durable before `states` are used."""
+        """Reads the checkpoint and all segments, if any; what is returned must be durable before `states` are used.
+
+        Raises `UnsupportedVersion` for anything that is intact but of an unknown version.
+        """
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
             self.states = {kept.database: Recovered.kept(kept) for kept in checkpoint.databases}
-            old = [number for number in numbers if number < checkpoint.first]
-            log_checkpoint.remove_before(files, directory, [path_of(directory, number) for number in old])
-            numbers = numbers[len(old) :]
-        return self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
+            self.superseded = [path_of(directory, number) for number in numbers if number < checkpoint.first]
+            numbers = numbers[len(self.superseded) :]
+        elif log_checkpoint.NAME in files.names(directory):
+            self.found_damage = True
+        fresh = self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
+        self.found_damage |= any(state.gave_up and not state.noted for state in self.states.values())
+        return fresh
 
     def _read(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes, first: int) -> Fresh:
         headers = [read_header(files, directory, number) for number in numbers]
@@ -91,6 +104,7 @@ class Recovery:
     def _replay(self, scanned: Scan) -> None:
         """Applies what was certainly synced in one segment, then gives up what is damaged in it."""
         if scanned.header is None:
+            self.found_damage = True
             self._lose(list(self.states))
             return
         self.salts[scanned.number] = scanned.header.salt
@@ -110,6 +124,7 @@ class Recovery:
         if bad.database is not None:
             return frozenset((bad.database,))
         if scanned.databases > len(scanned.seen):
+            self.found_damage = True  # also if that database is unknown now
             return scanned.seen.union(self.states)  # one of them has no other record here, and may be any
         return scanned.seen
 
@@ -294,6 +309,7 @@ def _items(data: bytes, salt: bytes, end: int) -> Iterator[tuple[Good | Bad, Hea
 def _judged(view: memoryview, head: Head, end: int) -> Good | Bad:
     payload = view[head.payload : head.end]
     if head.end <= min(end, len(view)) and zlib.crc32(payload) == head.checksum:
+        check_readable(head.kind, payload)
         return Good(head, payload)
     return Bad(head.start, min(head.end, end), head.database)
 

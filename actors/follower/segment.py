@@ -45,11 +45,12 @@ from raylite.actors.core.log import (
     StorePiece,
     StorePromise,
 )
-from raylite.actors.core.piece import decode_members, encode_members
+from raylite.actors.core.piece import check_version, decode_members, encode_members
 from raylite.actors.storage.files import Files, full_as_error, is_full
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFull, Unreachable
 from raylite.policies.limits import JOURNAL_ZERO_BYTES
+from raylite.policies.versions import check_stored, unknown_format
 
 VERSION = 1
 MAGIC = b"RLJR"
@@ -103,6 +104,7 @@ class Kind(enum.IntEnum):
     DROPPED = 11
 
 
+_KINDS = frozenset(map(int, Kind))
 LAZY = frozenset((Kind.CONFIRMED, Kind.SYNCED))
 """Kinds that nothing waits for: a log without them is as true."""
 
@@ -161,6 +163,14 @@ def take_apart(record: Record) -> Parts:
             return Parts(Kind.GAVE_UP, database)
         case StoreDropped():
             return Parts(Kind.DROPPED, database)
+
+
+def check_readable(kind: int, payload: memoryview) -> None:
+    """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a piece version that is unknown."""
+    if kind not in _KINDS:
+        raise unknown_format("A journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
+    if kind == Kind.PIECE:
+        check_version(payload[PLACE_BYTES:], "A log entry in a journal")
 
 
 def decode_change(kind: int, payload: memoryview) -> Change:
@@ -239,7 +249,7 @@ class Encoder:
 def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head | None:
     """The head of the record at `index` of `data`, which is `offset` in its segment; None if there is no sound one.
 
-    Raises `Corrupt` if it is sound and of another version, for then nothing here can be judged.
+    Raises `UnsupportedVersion` if it is sound and of another version, for then nothing here can be judged.
     """
     if index + HEAD_BYTES > len(data):
         return None
@@ -251,8 +261,7 @@ def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head 
     (own,) = _CHECKSUM.unpack_from(data, index + _FIXED.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
-    if version != VERSION:
-        raise Corrupt("a journal", f"offset {offset}", f"version {version}, this reads {VERSION}")
+    check_stored("A journal record", version, VERSION)
     payload = offset + HEAD_BYTES + id_size
     try:
         name = str(database, "utf-8")
@@ -383,8 +392,7 @@ def _decode_copy(block: bytes) -> Header | None:
     if checksum != zlib.crc32(block[: _HEADER.size]):
         return None
     _, version, salt, number, previous, end, databases, synced, own = _HEADER.unpack_from(block)
-    if version != _HEADER_VERSION:
-        raise Corrupt("a journal", f"segment {number}", f"version {version}, this reads {_HEADER_VERSION}")
+    check_stored(f"Journal segment {number}", version, _HEADER_VERSION)
     return Header(number, salt, previous, end, databases, synced, own)
 
 

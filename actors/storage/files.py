@@ -84,6 +84,10 @@ class Files(Protocol):
         """`new` names the file of `old`, in one step; what `new` named is gone."""
         ...
 
+    def link(self, old: Path, new: Path) -> None:
+        """Give the file `old` a second name, which must not exist yet."""
+        ...
+
     def unlink(self, path: Path) -> None:
         """Removes a name."""
         ...
@@ -162,6 +166,10 @@ class RealFiles:
     def rename(self, old: Path, new: Path) -> None:
         """See `Files.rename`."""
         os.rename(old, new)
+
+    def link(self, old: Path, new: Path) -> None:
+        """See `Files.link`."""
+        os.link(old, new)
 
     def unlink(self, path: Path) -> None:
         """See `Files.unlink`."""

@@ -78,7 +78,7 @@ def flip_object(path: Path, chance: random.Random) -> tuple[int, int]:
 
 def lose(folder: Path, _: random.Random) -> str:
     """All that a follower has, as if its disk were a new one."""
-    files = [path for path in folder.iterdir() if path.name != "lock"]
+    files = [path for path in folder.iterdir() if path.name != "lock" and not path.is_dir()]
     for path in files:
         path.unlink()
     return f"{len(files)} files"

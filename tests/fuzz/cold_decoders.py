@@ -31,7 +31,7 @@ from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 from raylite.policies.query import Answer, Query, Rows, StatementMeta, Value
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
-from raylite.policies.system import SystemRecord
+from raylite.policies.system import RECORD_VERSION, SystemRecord
 
 _BODY = codec.ENVELOPE_BYTES
 _START = origin(DATABASE)
@@ -111,7 +111,7 @@ def _segment_name(data: bytes) -> bytes:
 # Files of a data directory: JSON without a checksum, each replaced whole
 
 _REBUILT = Rebuilt(str(origin("registry")), 7, ((1, 1), (2, 5)), 65_538)
-_RECORD = SystemRecord(1, "system", "registry", "5" * 64, "before", _REBUILT)
+_RECORD = SystemRecord(RECORD_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
 _HOME = tempfile.TemporaryDirectory(prefix="raylite-fuzz-")
 _PATH = Path(_HOME.name)
 _FILES = {

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from raylite.policies.errors import Corrupt
+from raylite.policies.errors import Corrupt, UnsupportedVersion
 
 
 class Decoder(msgspec.Struct, frozen=True):
@@ -20,7 +20,7 @@ class Decoder(msgspec.Struct, frozen=True):
     what: str
     seeds: tuple[bytes, ...]
     again: Callable[[bytes], bytes | None]
-    refusals: tuple[type[Exception], ...] = (Corrupt,)
+    refusals: tuple[type[Exception], ...] = (Corrupt, UnsupportedVersion)
     covered: bool = False
     forge: Callable[[bytes], bytes] | None = None
 

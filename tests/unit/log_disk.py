@@ -238,11 +238,16 @@ class Disk:
         pass
 
     def names(self, path: Path) -> list[str]:
-        return sorted(name.name for name in self._names)
+        return sorted(name.name for name in self._names if name.parent == path)
 
     def rename(self, old: Path, new: Path) -> None:
         self._step(f"rename {new.name}")
         self._names[new] = self._names.pop(old)
+        self._renamed()
+
+    def link(self, old: Path, new: Path) -> None:
+        self._step(f"link {new.name}")
+        self._names[new] = self._names[old]
         self._renamed()
 
     def unlink(self, path: Path) -> None:

@@ -25,7 +25,7 @@ from raylite.actors.cold.segment import MAGIC, Contents, Segment, cut, decode
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.piece import Header, Kind, Pages, describe_all, encode
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.errors import Corrupt, ParameterError
+from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
 _DIGESTS = st.binary(min_size=12, max_size=12)
 bookmarks = st.builds(
@@ -207,10 +207,20 @@ def test_a_frame_that_claims_a_huge_size_takes_no_memory() -> None:
 
 
 def test_an_envelope_of_a_later_version_is_refused(small: tuple[Segment, list[bytes]]) -> None:
-    later = bytearray(small[0].data)
-    later[4] += 1
-    with pytest.raises(Corrupt, match="version 2"):
-        codec.unseal(MAGIC, bytes(later), Contents, "here")
+    with pytest.raises(UnsupportedVersion, match="version 2"):
+        codec.unseal(MAGIC, codec.seal(MAGIC, small[0].contents, 2), Contents, "here")
+    flipped = bytearray(small[0].data)
+    flipped[4] += 1
+    with pytest.raises(Corrupt, match="checksum"):
+        codec.unseal(MAGIC, bytes(flipped), Contents, "here")
+
+
+def test_piece_of_a_later_version_is_not_taken_for_damage():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raylite.actors.core.piece.VERSION", 9)
+        later = cut(DATABASE, origin(DATABASE), [b"\x09" + piece(1, 1, 0, last=True, time_us=1)[1:]])
+    with pytest.raises(UnsupportedVersion, match="version 9"):
+        decode(later.data, "here")
 
 
 # Names

@@ -25,7 +25,7 @@ from raylite.actors.follower.segment import (
     take_apart,
 )
 from raylite.policies.bookmark import origin
-from raylite.policies.errors import Corrupt
+from raylite.policies.errors import Corrupt, UnsupportedVersion
 
 
 def segment(number: int) -> Path:
@@ -310,7 +310,7 @@ def test_a_journal_of_a_later_version_is_refused_and_left_alone() -> None:
         for index, byte in enumerate(bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))):
             disk.flip(segment(1), start + index, byte ^ content[start + index])
     before = disk.bytes_of(segment(1))
-    with pytest.raises(Corrupt, match="version 2"):
+    with pytest.raises(UnsupportedVersion, match="version 2"):
         opened(disk)
     assert disk.bytes_of(segment(1)) == before
     assert numbers(disk, DIRECTORY) == [1]

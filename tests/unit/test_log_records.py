@@ -43,7 +43,7 @@ from raylite.actors.follower.segment import (
     take_apart,
 )
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
-from raylite.policies.errors import Corrupt
+from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
 
 SALT = b"8 bytes!"
@@ -162,7 +162,7 @@ def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
     fixed = bytearray(encoder.take()[:-4])
     fixed[12] = 2
     later = bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))
-    with pytest.raises(Corrupt, match="version 2"):
+    with pytest.raises(UnsupportedVersion, match="version 2"):
         decode_head(memoryview(later), 0, 0, SALT)
 
 

@@ -1,0 +1,72 @@
+"""Keeps the files of a damaged journal, so that an operator can still salvage them.
+
+A follower that gives up a damaged log soon discards the segments that held it. The quarantine keeps a hard link to each
+file. Links need no room when they are made, and leave the journal usable for the logs that are intact.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raylite.actors import log
+from raylite.actors.follower import checkpoint, segment
+from raylite.actors.storage.files import Files, full_as_error
+
+FOLDER: Final = "quarantine"
+_NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
+QUARANTINE_BYTES = 1 << 30
+QUARANTINE_FILES = 256
+
+
+def keep(files: Files, directory: Path) -> None:
+    """Link the journal's segments and checkpoint into its quarantine, durably. Repeating this after a crash is safe.
+
+    Raises:
+        StorageFull: The disk has no room for the links.
+    """
+    folder, numbers = directory / FOLDER, segment.numbers(files, directory)
+    sources = [(number, "segment", segment.path_of(directory, number)) for number in numbers]
+    if checkpoint.NAME in files.names(directory):
+        sources.append((max(numbers, default=0), checkpoint.NAME, directory / checkpoint.NAME))
+    with full_as_error(directory):
+        files.make_directory(folder)
+        present = set(files.names(folder))
+        for number, kind, path in sources:
+            name = f"{number:016x}-{_fingerprint(files, path):08x}.{kind}"
+            if name not in present:
+                files.link(path, folder / name)
+        evicted = _evict(files, folder)
+    files.sync_directory(folder)
+    omitted = f", except the oldest {evicted}, which exceed its limit" if evicted else ""
+    log.note(log.Event("problem", f"The journal is damaged. Its files are kept in {folder}{omitted}."))
+
+
+def _evict(files: Files, folder: Path) -> int:
+    """Remove the files over the limits and count them. The newest stay: cold storage may lack their entries."""
+    total_bytes = evicted = 0
+    ours = [name for name in files.names(folder) if _NAME.fullmatch(name)]
+    for count, name in enumerate(reversed(ours), 1):
+        descriptor = files.open(folder / name)
+        try:
+            total_bytes += files.size(descriptor)
+        finally:
+            files.close(descriptor)
+        if total_bytes > QUARANTINE_BYTES or count > QUARANTINE_FILES:
+            files.unlink(folder / name)
+            evicted += 1
+    return evicted
+
+
+def _fingerprint(files: Files, path: Path) -> int:
+    """Tell apart files that had the same name at different times. Return 0 if the disk cannot read the file."""
+    descriptor = files.open(path)
+    try:
+        with suppress(OSError):
+            return zlib.adler32(files.pread(descriptor, segment.FIRST, 0))
+        return 0
+    finally:
+        files.close(descriptor)
