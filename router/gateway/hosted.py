@@ -27,7 +27,7 @@ from raylite.router.client.runtime import Runtime, own_region
 from raylite.router.gateway.databases import GatewayDatabases
 from raylite.router.http.application import application
 from raylite.router.http.gate import Gate
-from raylite.router.http.ports import AnyoneMay, Authorizer
+from raylite.router.http.ports import AnyoneMay, Authorizer, authorize
 from raylite.router.http.reading import bearer
 from raylite.router.http.tokens import TokenAuthorizer
 
@@ -58,7 +58,7 @@ async def hosted(
             return JSONResponse({"ready": runtime.follows}, 200 if runtime.follows else 503)
 
         async def metrics(request: Request) -> Response:
-            if await authorizer.check(bearer(request), May.READ, "") is None:
+            if await authorize(authorizer, bearer(request), May.READ, "") is None:
                 return PlainTextResponse("It takes a token that may read all databases.\n", 401)
             return PlainTextResponse(exposition(await _metrics()), media_type="text/plain; version=0.0.4")
 

@@ -19,7 +19,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope
 from raylite.router.http.envelope import KNOWN, failed, meaning, printable
-from raylite.router.http.ports import Authorizer
+from raylite.router.http.ports import Authorizer, authorize
 from raylite.router.http.reading import Rejected, bearer, body_of, plain_name
 
 Handler = Callable[[Request], Coroutine[Any, Any, Response]]
@@ -40,7 +40,7 @@ class Rule(msgspec.Struct, frozen=True):
     scope: None if the endpoint itself calls `admit`, or needs no leave; known: it does so once it has the body,
     which is read of known callers alone; act: what the audit line calls it, "" for
     none; refusals_only: whether the endpoint itself writes the line of whoever has leave; most: bytes of the body, 0 if
-    the endpoint itself reads it.
+    the endpoint itself reads it; alternatives: other scopes that also admit a request.
     """
 
     scope: Scope | None
@@ -48,6 +48,7 @@ class Rule(msgspec.Struct, frozen=True):
     refusals_only: bool = False
     most: int = limits.HTTP_BODY_BYTES
     known: bool = False
+    alternatives: tuple[Scope, ...] = ()
 
 
 class Whole(Request):
@@ -83,16 +84,17 @@ class Guard:
 
         return Guarded
 
-    async def admit(self, request: Request, scope: Scope, database: str) -> str:
+    async def admit(self, request: Request, scope: Scope, database: str, *alternatives: Scope) -> str:
         """The database that is asked for from here on; raises `Rejected` without leave.
 
-        database: name or id, "" for what concerns all.
+        database: name or id, "" for what concerns all; alternatives: scopes to try if `scope` is denied.
         """
         token = bearer(request)
-        leave = await self._authorizer.check(token, scope, database)
-        if leave is None:
-            raise Rejected(403, _NO_LEAVE) if token else Rejected(401, _NO_TOKEN)
-        return leave.database
+        for sufficient in (scope, *alternatives):
+            leave = await authorize(self._authorizer, token, sufficient, database)
+            if leave is not None:
+                return leave.database
+        raise Rejected(403, _NO_LEAVE) if token else Rejected(401, _NO_TOKEN)
 
     async def who(self, request: Request) -> str:
         """The name of the caller, "" if it is not known by now."""
@@ -119,7 +121,7 @@ class Guard:
         """The body is read only of those who may. Another database may get the name while it comes."""
         if rule.scope is not None:
             named = request.path_params.get("database", "")
-            admitted = await self.admit(request, rule.scope, plain_name(named))
+            admitted = await self.admit(request, rule.scope, plain_name(named), *rule.alternatives)
             if named:
                 request.state.database, request.path_params["database"] = named, admitted
         if rule.known:

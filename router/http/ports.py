@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+import logging
+from typing import Final, Protocol
 
 import msgspec
 
@@ -12,6 +13,8 @@ from raylite.router.client.database import AsyncDatabase
 from raylite.router.query.errand import Router
 
 __all__ = ["AnyoneMay", "Authorizer", "Databases", "Management", "Scope", "Target"]
+
+_LOGGER: Final = logging.getLogger(__name__)
 
 
 class Target(msgspec.Struct, frozen=True):
@@ -38,10 +41,19 @@ class Leave(msgspec.Struct, frozen=True):
 class Authorizer(Protocol):
     """Decides who may do what."""
 
-    async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
-        """What the bearer of this token ("": there is none) may, if anything; database: as the request names it.
+    async def check(self, token: str, scope: Scope, database: str) -> bool | Leave | None:
+        """Decide whether a request may proceed.
 
-        "" is what concerns all of them. Raises `Unavailable` if nobody can say.
+        Args:
+            token: The bearer token, or "" if the request has none.
+            scope: The access that the request needs.
+            database: The name or id in the request, or "" if it concerns all databases.
+
+        Returns:
+            True or a `Leave` to grant access. True means `Leave(database)`. Any other value denies access.
+
+        Raises:
+            Unavailable: The decision cannot be made now.
         """
         ...
 
@@ -50,12 +62,28 @@ class Authorizer(Protocol):
         ...
 
 
+async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: str) -> Leave | None:
+    """Return the authorizer's explicit grant, or None. Routes call this instead of `Authorizer.check`."""
+    decision: object = await authorizer.check(token, scope, database)
+    if decision is True:
+        return Leave(database)
+    if isinstance(decision, Leave):
+        return decision
+    if decision is not None and decision is not False:
+        # Only the type is logged, because the value may be the token.
+        _LOGGER.warning(
+            "Access denied: Authorizer.check returned %s. Return True or a Leave to grant access.",
+            type(decision).__name__,
+        )
+    return None
+
+
 async def leave_to_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
     """What the bearer may query, and whether that includes statements that write."""
-    leave = await authorizer.check(token, Scope.WRITE, database)
+    leave = await authorize(authorizer, token, Scope.WRITE, database)
     if leave is not None:
         return leave, True
-    return await authorizer.check(token, Scope.READ, database), False
+    return await authorize(authorizer, token, Scope.READ, database), False
 
 
 class Management(Protocol):

@@ -42,7 +42,8 @@ class Queries:
 
     def add_to(self, endpoints: Endpoints) -> None:
         """Adds them."""
-        rule = Rule(Scope.READ)  # who may no more than that gets no statement run that writes
+        # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
+        rule = Rule(Scope.READ, alternatives=(Scope.WRITE,))
         endpoints.add("POST", f"{DATABASE}/query", self.query, rule, Answered[list[QueryResult]])
         endpoints.add("POST", f"{DATABASE}/raw", self.raw, rule, Answered[list[RawResult]])
 
