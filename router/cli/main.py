@@ -30,6 +30,7 @@ from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
 from raylite.router.cli.session import CliSession
+from raylite.router.cli.simulate import simulate
 from raylite.router.cli.top import watch
 
 FAILED = 1
@@ -382,6 +383,7 @@ main.add_command(export)
 main.add_command(import_)
 main.add_command(serve)
 main.add_command(token)
+main.add_command(simulate)
 
 
 @main.command()

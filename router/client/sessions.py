@@ -26,6 +26,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
+from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.statements import (
     Asked,
     AsyncStatement,
@@ -88,8 +89,20 @@ class AsyncSession:
         asked = self._asker.read(mode, tuple(texts), seconds)
         return asked.answer if asked else None
 
-    async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came."""
+    async def answer(
+        self,
+        texts: Sequence[Statement],
+        *,
+        mode: Mode | None = None,
+        timeout: float | None = None,
+        together: bool | None = None,
+        after: str = "",
+    ) -> Answer:
+        """Runs one text, or several in a batch: columns and rows as they came.
+
+        `together` and `after` are deprecated. Use `mode` and `see` instead.
+        """
+        mode = answer_mode(mode, together, after, self.see)
         return (await self._asker.ask(mode, counted(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:

@@ -21,6 +21,7 @@ from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.moments import Moment
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction
 from raylite.router.client.statements import (
@@ -175,8 +176,20 @@ class Session(_Waiting):
         """
         self._inner.see(bookmark)
 
-    def answer(self, texts: Sequence[Text], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came."""
+    def answer(
+        self,
+        texts: Sequence[Text],
+        *,
+        mode: Mode | None = None,
+        timeout: float | None = None,
+        together: bool | None = None,
+        after: str = "",
+    ) -> Answer:
+        """Runs one text, or several in a batch: columns and rows as they came.
+
+        `together` and `after` are deprecated. Use `mode` and `see` instead.
+        """
+        mode = answer_mode(mode, together, after, self.see)
         seconds = seconds_of(timeout, self._seconds)
         until = boottime() + seconds
         return self._inner.read(texts, seconds, mode=mode) or self._wait(

@@ -1,0 +1,26 @@
+"""Translates deprecated arguments of the client API into their replacements."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+
+from raylite.policies.query import Mode
+
+_CALLER = 3
+"""The stack level of the code that called `answer`."""
+
+
+def answer_mode(mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]) -> Mode:
+    """Return the mode for a session's `answer`, and pass the bookmark `after` to the session's `see`."""
+    if (mode is None) == (together is None):
+        raise TypeError("answer() needs exactly one of 'mode' and the deprecated 'together'")
+    if mode is None:
+        mode = Mode.BATCH if together else Mode.RUN
+        message = f"answer(together={together}) is deprecated. Pass mode=Mode.{mode.name}."
+        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER)
+    if after:
+        message = "answer(after=...) is deprecated. Call the session's see(bookmark) first."
+        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER)
+        see(after)
+    return mode
