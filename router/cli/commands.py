@@ -24,7 +24,9 @@ data_option = click.option(
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
 timestamp_option = click.option(
-    "--timestamp", default=None, help="A time, as 2026-01-31T12:00:00Z or seconds since 1970."
+    "--timestamp",
+    default=None,
+    help="A past time, as 2026-01-31T12:00:00Z or seconds since 1970. No zone means UTC.",
 )
 bookmark_option = click.option("--bookmark", default=None, help="A bookmark.")
 
@@ -92,6 +94,7 @@ def time_travel() -> None:
 @json_option
 def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
     """Show the bookmark of now, or of a time, and how far back states are kept."""
+    output.understood_time(timestamp)
     with CliSession.joined(data_dir) as session:
         output.show(session.time_travel_info(name, timestamp), as_json=as_json)
 
@@ -145,7 +148,9 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
 def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
     if timestamp and bookmark:
         raise click.UsageError("give either --timestamp or --bookmark")
-    return bookmark if timestamp is None else timestamp
+    moment = bookmark if timestamp is None else timestamp
+    output.understood_time(moment)
+    return moment
 
 
 @click.command()

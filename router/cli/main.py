@@ -366,6 +366,7 @@ def execute(
         raise click.UsageError("give either --command or --file")
     if constraint is not None and moment is not None:
         raise click.UsageError("give either --session or --at: a past state has no session")
+    output.understood_time(moment)
     text = sql if sql is not None else _read(path)
     with CliSession.joined(data_dir) as session:
         if moment is not None:

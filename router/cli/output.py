@@ -27,6 +27,7 @@ from raylite.router.cli.insights import Insight
 from raylite.router.cli.progress import console
 from raylite.router.cli.session import Executed, SystemStatus
 from raylite.router.client.database import DatabaseInfo
+from raylite.router.client.moments import bookmark_in, describe
 from raylite.router.client.statements import Result
 
 _SHOWN = 200
@@ -37,6 +38,17 @@ problems = Console(stderr=True, markup=False, emoji=False)
 def problem(error: Error) -> None:
     """An error, on standard error."""
     problems.print(Text(type(error).__name__, "bold red") + Text(f": {error}", ""))
+
+
+def note(text: str) -> None:
+    """Print a remark on standard error."""
+    problems.print(text, highlight=False, soft_wrap=True)
+
+
+def understood_time(moment: str | None) -> None:
+    """Print a given time in UTC, so that the user notices a missing zone."""
+    if moment is not None and bookmark_in(moment) is None:
+        note(f"Using the time {describe(moment)} (UTC).")
 
 
 def show(facts: dict[str, object], *, as_json: bool) -> None:

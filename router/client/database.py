@@ -16,7 +16,6 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.machine import wall_us
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
 from raylite.policies.catalogue import Fork
@@ -26,7 +25,7 @@ from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.transfer import Kind
-from raylite.router.client.moments import Moment, as_text, bookmark_in, time_us
+from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
 from raylite.router.client.statements import (
     AsyncPast,
@@ -114,24 +113,18 @@ class AsyncDatabase:
 
         anywhere: ask the nearest copy, whose node builds that state once from cold storage, instead of the primary.
         Raises `BookmarkError` or `ParameterError` if cold storage keeps no such state, `Unreachable` if it is away.
+        A time without a zone is UTC. A time in the future raises `ParameterError`.
         """
-        bookmark = bookmark_in(moment) or await self._desk.moment(time_us(moment))
+        bookmark = await self._bookmark_at(moment)
         asker = PrimaryAsker(self._router, self._asker.database_id, self.seconds, bookmark, anywhere=anywhere)
         return AsyncPast(asker, bookmark)
 
     async def restore(self, moment: Moment) -> Restored:
         """Makes the database what it was then, as one write: sessions go on, and earlier bookmarks stay what they were.
 
-        Raises what `at` and what a write raise, `OutcomeUnknown` too, and `ParameterError` for a time that is still to
-        come. Restoring its `undo` takes it back.
+        Raises what `at` and what a write raise, `OutcomeUnknown` too. Restoring its `undo` takes it back.
         """
-        bookmark = bookmark_in(moment)
-        if bookmark is None:
-            time = time_us(moment)
-            if time > wall_us() + limits.COLD_CLOCK_SECONDS * 1e6:
-                raise ParameterError(f"{as_text(time)} is still to come: nothing was changed")
-            bookmark = await self._desk.moment(time)
-        return await self._desk.restore(bookmark)
+        return await self._desk.restore(await self._bookmark_at(moment))
 
     async def fork(self, name: str, moment: Moment | None = None) -> AsyncDatabase:
         """A new database that begins as this one was then, or is now; from there on they have nothing in common.
@@ -139,11 +132,11 @@ class AsyncDatabase:
         Cold storage is not copied; the fork answers once its primary's file was built from there. Raises what `at`
         does, `DatabaseExists`, `InvalidName`, and `Unreachable` if nobody can say whether it was made.
         """
-        bookmark = "" if moment is None else bookmark_in(moment)
-        if bookmark is None:
-            assert moment is not None, "now is no time"
-            bookmark = await self._desk.moment(time_us(moment))
+        bookmark = "" if moment is None else await self._bookmark_at(moment)
         return await self._desk.fork(name, bookmark)
+
+    async def _bookmark_at(self, moment: Moment) -> str:
+        return bookmark_in(moment) or await self._desk.moment(past_time_us(moment))
 
     async def verify(self) -> Verified:
         """Compares the database, whole, with what cold storage alone gives of it; raises `Unreachable`."""

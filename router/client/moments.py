@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from typing import Final
 
+from raylite.actors.machine import wall_us
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, ParameterError
 
 Moment = str | int | float | datetime
 """A bookmark, an ISO 8601 time, seconds since 1970, or a datetime; times without a zone are UTC."""
+
+CLOCK_SKEW_SECONDS: Final = 5.0
+"""How far a time may be ahead of this machine's clock and still count as the present."""
 
 
 def bookmark_in(moment: Moment) -> str | None:
@@ -36,6 +41,23 @@ def time_us(moment: Moment) -> int:
         raise ParameterError(
             f"{moment!r} is neither a bookmark nor a time such as 2026-01-31T12:00:00Z"
         ) from None
+
+
+def past_time_us(moment: Moment) -> int:
+    """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time, or is in the future."""
+    time, now = time_us(moment), wall_us()
+    if time > now + CLOCK_SKEW_SECONDS * 1_000_000:
+        raise ParameterError(
+            f"{as_text(time)} is in the future: this machine's clock reads {as_text(now)}. "
+            "A time without a zone is read as UTC, and a number as seconds since 1970. "
+            "For local time add its offset, as in 2026-01-31T12:00:00+01:00"
+        )
+    return time
+
+
+def describe(moment: Moment) -> str:
+    """Return the moment as raylite understands it: a bookmark, or a time in UTC."""
+    return bookmark_in(moment) or as_text(time_us(moment))
 
 
 def as_text(time_us: int) -> str:

@@ -332,6 +332,7 @@ class Database(_Waiting):
 
         anywhere: ask the nearest copy, whose node builds that state once from cold storage, instead of the primary.
         Raises `BookmarkError` or `ParameterError` if cold storage keeps no such state, `Unreachable` if it is away.
+        A time without a zone is UTC. A time in the future raises `ParameterError`.
         """
         work = self._inner.at(moment, anywhere=anywhere)
         inner = background.run(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)

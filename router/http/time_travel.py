@@ -11,7 +11,7 @@ from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.moments import bookmark_in, time_us
+from raylite.router.client.moments import bookmark_in, describe, time_us
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered
 from raylite.router.http.guard import Rule
@@ -52,7 +52,7 @@ class TimeTravel:
         moment = _moment(given, timestamp)
         opened = await self._management.open(plain_name(database))
         found = await opened.restore(moment)
-        message = f"The database is as it was at {moment}. Restore {found.undo} to undo this."
+        message = f"The database is as it was at {describe(moment)}. Restore {found.undo} to undo this."
         return answered({"bookmark": found.bookmark, "previous_bookmark": found.undo, "message": message})
 
 

@@ -1,0 +1,26 @@
+"""Runs commands in this process, against `raylite.local()`."""
+
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from click.testing import CliRunner
+
+from raylite.router.cli.main import main
+from raylite.router.cli.session import CliSession
+
+
+@contextmanager
+def _already_joined(data_dir):
+    yield CliSession()
+
+
+def cli(*arguments, status=0):
+    with patch.object(CliSession, "joined", _already_joined):
+        result = CliRunner().invoke(main, [str(word) for word in arguments], catch_exceptions=False)
+    assert result.exit_code == status, result.output
+    return result
+
+
+def refusal(*arguments):
+    """Return the error message of a refused command, on one line."""
+    return " ".join(cli(*arguments, status=3).stderr.split())
