@@ -12,6 +12,7 @@ import msgspec
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
 from raylite.policies.errors import Error, Invalid
+from raylite.policies.replication import Replication
 from raylite.router.cli import cluster, output
 from raylite.router.cli.backup import back_up
 from raylite.router.cli.backup import restore as restored
@@ -247,7 +248,10 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
 def create(name: str, location: str, replication: str, data_dir: Path | None, as_json: bool) -> None:
     """Create a database."""
     with CliSession.joined(data_dir) as session:
-        output.databases([session.create(name, location, replication)], as_json=as_json)
+        entry = session.create(name, location, replication)
+        output.databases([entry], as_json=as_json)
+    for region in Replication.parse(replication).unmet(entry.replicas):
+        output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 
 
 @main.command(name="list")

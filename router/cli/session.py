@@ -17,6 +17,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import QueryNotFound
 from raylite.policies.rebuilt import RebuiltDatabase
+from raylite.policies.replication import Replication
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.cli import migrations
@@ -26,6 +27,7 @@ from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo
 from raylite.router.client.followers import rebalance, recover, replace_follower
 from raylite.router.client.moments import as_text
+from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import statuses_of
 from raylite.router.client.statements import Result
 from raylite.router.transfer.dump import Selection
@@ -85,6 +87,8 @@ class CliSession:
 
     def create(self, name: str, location: str, replication: str) -> DatabaseEntry:
         """Makes a database."""
+        for region in Replication.parse(replication).regions:
+            background.run(check_region(api.settings(), region))
         work = api.create_database(name, location_hint=location, replication=replication)
         return background.run(work)
 

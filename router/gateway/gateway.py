@@ -24,6 +24,7 @@ from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Node, Settings
 from raylite.router.client import api
+from raylite.router.client.regions import check_region
 from raylite.router.gateway.hosted import hosted
 from raylite.router.http.ports import AnyoneMay
 
@@ -137,6 +138,8 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
             f"Serving at {listen.host} without tokens", "Use 127.0.0.1, or leave out `--insecure`."
         )
     settings = await asyncio.to_thread(api.settings)
+    if listen.region:
+        await check_region(settings, listen.region)
     return [
         await gateways.start(Gateway, node.id, _on(node, listen, settings), settings)
         for node in await _nodes(every_node=every_node)

@@ -23,6 +23,7 @@ from raylite.policies.system import REGISTRY, Settings
 from raylite.policies.tokens import Scope as May
 from raylite.policies.tokens import Token
 from raylite.router.client import api
+from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, own_region
 from raylite.router.gateway.databases import GatewayDatabases
 from raylite.router.http.application import application
@@ -80,6 +81,8 @@ def own_application(
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncGenerator[None]:
         settings = await asyncio.to_thread(api.settings)
+        if region:
+            await check_region(settings, region)
         where = region or own_region(settings)
         with TemporaryDirectory(prefix="raylite-http-") as spool:
             async with hosted(

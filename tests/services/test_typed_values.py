@@ -1,14 +1,23 @@
 """Times and regions that users type are understood or refused, never misread."""
 
+import asyncio
 import json
 from datetime import UTC, datetime, timedelta, timezone
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
+from starlette.testclient import TestClient
 from tests.services.d1_client import served
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.policies.errors import DatabaseNotFound, ParameterError
+from raylite import http
+from raylite.policies.errors import DatabaseNotFound, InvalidName, ParameterError
+from raylite.router.client import api, regions
+from raylite.router.client.background import background
+from raylite.router.gateway import gateway
 
 
 @pytest.fixture(scope="module")
@@ -62,3 +71,40 @@ def test_time_from_a_slightly_fast_clock_is_accepted_and_shown_in_utc(shop):
     result = cli("execute", "shop", "--command", "SELECT a FROM t", "--at", tokyo, "--json")
     assert json.loads(result.stdout)[0]["results"] == [{"a": 1}]
     assert f"{now:%FT%T}" in result.stderr
+
+
+@pytest.mark.parametrize("replication", ["wuer", "WEUR", "AUTO", "none", "weur,apax"])
+def test_mistyped_replica_region_creates_nothing(shop, replication):
+    assert repr(replication.split(",")[-1]) in refusal("create", "typo", "--replication", replication)
+    with pytest.raises(DatabaseNotFound):
+        raylite.connect("typo")
+
+
+def test_replica_region_without_nodes_gives_a_warning(shop):
+    result = cli("create", "partly", "--replication", f"{shop.region},oc", "--json")
+    assert json.loads(result.stdout)[0]["replicas"] == [shop.region]
+    assert "no replica in 'oc'" in result.stderr
+
+
+def test_database_stored_with_a_mistyped_region_still_works(shop):
+    background.run(api.create_database("earlier", replication="wuer"))
+    raylite.connect("earlier").exec("CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    api.delete_database("earlier")
+    api.undelete_database("earlier")
+    assert raylite.connect("earlier").prepare("SELECT a FROM t").raw() == [[1]]
+
+
+def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
+    monkeypatch.setattr(gateway, "_nodes", None)  # A regression must not start Ray.
+    monkeypatch.setattr("raylite.router.gateway.hosted.hosted", None)
+    assert "'wuer'" in refusal("serve", "--region", "wuer")
+    with pytest.raises(InvalidName, match="wuer"), TestClient(http.application(region="wuer")):
+        pass
+
+
+def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
+    settings = msgspec.structs.replace(api.settings(), virtual=())
+    monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="rack-1")]))
+    asyncio.run(regions.check_region(settings, "rack-1"))
+    with pytest.warns(RuntimeWarning, match="'rakc-1'.*rack-1"):
+        asyncio.run(regions.check_region(settings, "rakc-1"))

@@ -1,0 +1,26 @@
+"""Checks region names that a user gives against the running system."""
+
+from __future__ import annotations
+
+import warnings
+
+from raylite.actors.cluster import nodes
+from raylite.actors.cluster.ray_actors import asked
+from raylite.policies.errors import InvalidName
+from raylite.policies.system import Settings
+
+
+async def check_region(settings: Settings, region: str) -> None:
+    """Report a region that has neither coordinates nor nodes, which is probably a typing error.
+
+    Virtual regions are fixed when the system starts, so an unknown name raises `InvalidName` there.
+    A real cluster only gives a warning, because a node with that label may join later.
+    """
+    if region in settings.virtual or settings.regions.place(region) is not None:
+        return
+    if settings.virtual:
+        raise InvalidName(region, f"a region here is one of {', '.join(settings.virtual)}")
+    labels = sorted({node.region for node in await asked(nodes.live_nodes)})
+    if region not in labels:
+        message = f"Unknown region {region!r}: the cluster has nodes in {', '.join(labels)}."
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
