@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
 from typing import cast
@@ -25,10 +25,10 @@ from raylite.policies.system import primary_name, replica_name
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
 from raylite.router.cli.insights import Insight
 from raylite.router.cli.progress import console
+from raylite.router.cli.results import ResultTable
 from raylite.router.cli.session import Executed, SystemStatus
 from raylite.router.client.database import DatabaseInfo
 from raylite.router.client.moments import bookmark_in, describe
-from raylite.router.client.statements import Result
 
 _SHOWN = 200
 """Characters of a statement in a table."""
@@ -239,27 +239,30 @@ def _short(bookmark: str) -> str:
 def executed(found: Executed, *, as_json: bool) -> None:
     """The rows of each statement that has any, a line of what was done, and a session's bookmark."""
     if as_json:
-        _json([_result(one, found.bookmark) for one in found.results])
+        _json([_result(one, found.bookmark) for one in found.tables])
         return
-    for one in found.results:
-        if one.results:
-            table(one.results, as_json=False)
-    if found.results:
-        changes = sum(one.meta.changes for one in found.results)
-        meta = found.results[-1].meta
-        done = f"{len(found.results)} statements, {changes} rows changed"
+    for one in found.tables:
+        if one.rows:
+            _print_table(one.columns, one.rows)
+    if found.tables:
+        changes = sum(one.result.meta.changes for one in found.tables)
+        meta = found.tables[-1].result.meta
+        done = f"{len(found.tables)} statements, {changes} rows changed"
         console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})", highlight=False)
     if found.bookmark:
         console.print(f"bookmark: {found.bookmark}", highlight=False, soft_wrap=True)
 
 
-def _result(one: Result, bookmark: str) -> dict[str, object]:
+def _result(one: ResultTable, bookmark: str) -> dict[str, object]:
     """D1's form of a result; a session's bookmark goes beside it."""
     shown: dict[str, object] = {
-        "results": one.results,
+        "results": one.result.results,
         "success": True,
-        "meta": msgspec.to_builtins(one.meta),
+        "meta": msgspec.to_builtins(one.result.meta),
     }
+    if len(set(one.columns)) < len(one.columns):
+        shown |= {"columns": one.columns, "rows": one.rows}
+        note('Warning: columns share a name, and "results" has only the last. "columns" and "rows" have all.')
     return shown | ({"bookmark": bookmark} if bookmark else {})
 
 
@@ -268,11 +271,15 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool) -> None:
     if as_json:
         _json(rows)
         return
+    _print_table(rows[0] if rows else (), (row.values() for row in rows))
+
+
+def _print_table(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     shown = Table()
-    for name in rows[0] if rows else ():
+    for name in columns:
         shown.add_column(str(name))
     for row in rows:
-        shown.add_row(*map(_in_words, row.values()))
+        shown.add_row(*map(_in_words, row))
     console.print(shown)
 
 

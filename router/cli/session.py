@@ -22,14 +22,15 @@ from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.cli import migrations
 from raylite.router.cli.progress import kept_from_others, moving, steps
+from raylite.router.cli.results import ResultTable, fetch_table, tables_of
 from raylite.router.client import api
 from raylite.router.client.background import background
-from raylite.router.client.database import DatabaseInfo
+from raylite.router.client.database import DatabaseInfo, run_script
 from raylite.router.client.followers import rebalance, recover, replace_follower
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import statuses_of
-from raylite.router.client.statements import Result
+from raylite.router.client.sync import Database
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 
@@ -54,7 +55,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
 class Executed(msgspec.Struct, frozen=True):
     """What SQL gave. bookmark: what another session must name to see as much; "" if it ran in none."""
 
-    results: Sequence[Result]
+    tables: Sequence[ResultTable]
     bookmark: str = ""
 
 
@@ -113,18 +114,18 @@ class CliSession:
         self, name: str, sql: str, constraint: str | None, region: str | None, *, create: bool
     ) -> Executed:
         """Runs SQL: in a session if there is a constraint, which takes one statement; else as a script."""
-        database = api.connect(name, create=create, region=region)
+        database = background.run(api.connect_async(name, create=create, region=region))
         if constraint is not None:
-            session = database.with_session(constraint)
-            return Executed([session.prepare(sql).all()], session.bookmark)
+            session = Database(database).with_session(constraint)
+            return Executed([fetch_table(session.prepare(sql))], session.bookmark)
         with steps(f"Running SQL on {name}"):
-            return Executed(database.exec(sql))
+            return Executed(tables_of(background.run(run_script(database, sql))))
 
     def read_past(self, name: str, sql: str, moment: str, region: str | None) -> Executed:
         """Runs one statement on the database as it was."""
         with steps(f"Reading {name} as it was"):
             past = api.connect(name, region=region).at(moment)
-            return Executed([past.prepare(sql).all()], past.bookmark)
+            return Executed([fetch_table(past.prepare(sql))], past.bookmark)
 
     def restore(self, name: str, moment: str) -> Restored:
         """Makes the database what it was."""

@@ -28,6 +28,7 @@ from raylite.policies.transfer import Kind
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
 from raylite.router.client.statements import (
+    Asked,
     AsyncPast,
     AsyncStatement,
     Bindable,
@@ -85,7 +86,7 @@ class AsyncDatabase:
 
         It stops at the first error, and what came before stays: then it raises `PartlyApplied`.
         """
-        asked = await self._asker.ask(Mode.SCRIPT, (checked(Mode.SCRIPT, sql),), timeout)
+        asked = await run_script(self, sql, timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
@@ -199,6 +200,11 @@ class AsyncDatabase:
     async def info(self) -> DatabaseInfo:
         """Where the database is, and how its actors are."""
         return await self._desk.describe()
+
+
+async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> Asked:
+    """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
+    return await database._asker.ask(Mode.SCRIPT, (checked(Mode.SCRIPT, sql),), timeout)
 
 
 def _kind(name: str) -> Kind:

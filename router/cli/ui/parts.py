@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 from nicegui import ui
 
 from raylite.policies.errors import Error
+from raylite.router.cli.results import ResultTable
 from raylite.router.cli.ui.rows import Row, cell
 
 T = TypeVar("T")
@@ -44,6 +45,13 @@ def rows_grid(rows: Sequence[Row], *, editable: bool = False) -> ui.aggrid:
         if column["field"] == ROWID:
             column["editable"] = False
     return ui.aggrid(options, auto_size_columns=False).classes("w-full h-80")
+
+
+def result_grid(table: ResultTable) -> ui.aggrid:
+    """Show a query result. Fields are numbered, because columns may share a name."""
+    columns = [(str(index), name) for index, name in enumerate(table.columns)]
+    rows = [{str(index): cell(value) for index, value in enumerate(row)} for row in table.rows]
+    return ui.aggrid(grid_of(columns, rows), auto_size_columns=False).classes("w-full h-80")
 
 
 def frame(name: str) -> None:

@@ -14,10 +14,10 @@ from nicegui import ui
 
 from raylite.policies.errors import StatementError
 from raylite.router.cli.insights import insights
-from raylite.router.cli.ui.parts import ROWID, rows_grid, tried
+from raylite.router.cli.results import fetch_table
+from raylite.router.cli.ui.parts import ROWID, result_grid, rows_grid, tried
 from raylite.router.cli.ui.rows import Difference, Row, cell, difference
 from raylite.router.client.moments import as_text
-from raylite.router.client.statements import Result
 from raylite.router.client.sync import Database, Past
 from raylite.router.transfer.dump import quoted
 
@@ -140,16 +140,16 @@ def console(database: Database) -> None:
 
     async def run(before: str) -> None:
         place.clear()
-        result: Result | None = await tried(lambda: session.prepare(f"{before}{editor.value}").all())
-        if result is None:
+        table = await tried(lambda: fetch_table(session.prepare(f"{before}{editor.value}")))
+        if table is None:
             return
-        did = result.meta
+        did = table.result.meta
         said.text = (
-            f"{did.served_by} in {did.served_by_region}: {len(result.results)} rows, {did.changes} changes, "
+            f"{did.served_by} in {did.served_by_region}: {len(table.rows)} rows, {did.changes} changes, "
             f"{did.timings.round_trip_ms:.2f} ms, of which {did.duration:.2f} in SQLite. Seen: {session.bookmark}"
         )
         with place:
-            rows_grid(result.results)
+            result_grid(table)
 
 
 # The past
