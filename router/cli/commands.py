@@ -7,6 +7,7 @@ databases (`export`, `import`).
 from __future__ import annotations
 
 import sys
+from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,8 +17,10 @@ import msgspec
 from raylite.policies.transfer import Kind
 from raylite.router.cli import migrations as files
 from raylite.router.cli import output
+from raylite.router.cli.files import INPUT, OUTPUT
 from raylite.router.cli.session import CliSession
 from raylite.router.transfer.dump import Selection
+from raylite.router.transfer.pipes import descriptor_of
 
 data_option = click.option(
     "--data", "data_dir", type=click.Path(path_type=Path), default=None, help="Data directory (~/.raylite)."
@@ -159,13 +162,13 @@ def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
     "--output",
     "path",
     required=True,
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="The file to write.",
+    type=OUTPUT,
+    help="The file to write, or - for standard output.",
 )
 @click.option(
     "--format",
     "kind",
-    type=click.Choice([*Kind]),
+    type=click.Choice([kind.value for kind in Kind], case_sensitive=False),
     default=None,
     help="sql or sqlite; by default sqlite for .db, .sqlite and .sqlite3, else sql.",
 )
@@ -189,6 +192,8 @@ def export(
     """Write a database into a file of SQL, or a SQLite file."""
     with CliSession.joined(data_dir) as session:
         found = session.export(name, path, kind, Selection(tables, not no_schema, not no_data), region)
+    # The summary must not end up in the exported data.
+    with redirect_stdout(sys.stderr if descriptor_of(path) == 1 else sys.stdout):
         output.show(msgspec.structs.asdict(found), as_json=as_json)
 
 
@@ -198,8 +203,8 @@ def export(
     "--file",
     "path",
     required=True,
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The file to apply.",
+    type=INPUT,
+    help="The file to apply, or - for standard input.",
 )
 @click.option("--create/--no-create", "create_it", default=True, help="Create the database if there is none.")
 @data_option

@@ -42,7 +42,8 @@ from raylite.router.client.statements import (
 )
 from raylite.router.query.errand import Router
 from raylite.router.transfer.dump import Selection
-from raylite.router.transfer.exporting import Exporter, kind_of
+from raylite.router.transfer.exporting import Exporter
+from raylite.router.transfer.formats import export_kind
 from raylite.router.transfer.importing import Importer
 from raylite.router.transfer.moving import Exported, ImportedFile, Step, Watch
 
@@ -163,13 +164,14 @@ class AsyncDatabase:
         kind: "sql", or "sqlite" for a SQLite database; by the file's name unless given. tables (only these, all if
         empty), schema, data: what SQL has. The file replaces what was there, once it is whole. Raises `StorageFull`
         if a copy's node or this one has no room for the database; timeout: seconds, an hour unless given.
+
+        Pipes and symbolic links are written through. A name that implies another format, such as x.csv or x.sql.gz,
+        raises `ParameterError`.
         """
         target, chosen = Path(fspath(path)), Selection(tuple(tables), schema, data)
-        form = kind_of(target) if kind is None else _kind(kind)
+        form = export_kind(target, kind)
         if form is Kind.SQLITE and chosen != Selection():
             raise ParameterError("a SQLite file has all tables, their schema and data")
-        if not target.parent.is_dir():
-            raise ParameterError(f"there is no folder {target.parent} to export into")
         stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
         bookmark = await self._newest(min(max(stop.left, 0.001), self.seconds))
         exporter = Exporter(self._router, self._asker.database_id, bookmark, stop, progress or _unwatched)
@@ -184,6 +186,8 @@ class AsyncDatabase:
         UTF-8. Of SQL: foreign keys are checked at its end, BEGIN and COMMIT do nothing, ROLLBACK and savepoints are
         refused, and an error tells its line. Other queries of the primary wait meanwhile. Raises `OutcomeUnknown` if
         nobody can say whether it was applied; timeout: seconds, an hour unless given.
+
+        A pipe is first read to its end, into a temporary file.
         """
         stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
         importer = Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
@@ -205,13 +209,6 @@ class AsyncDatabase:
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> Asked:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
     return await database._asker.ask(Mode.SCRIPT, (checked(Mode.SCRIPT, sql),), timeout)
-
-
-def _kind(name: str) -> Kind:
-    try:
-        return Kind(name)
-    except ValueError:
-        raise ParameterError(f"a file is of kind 'sql' or 'sqlite', not {name!r}") from None
 
 
 def _unwatched(step: Step) -> None:

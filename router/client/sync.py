@@ -380,6 +380,9 @@ class Database(_Waiting):
         kind: "sql", or "sqlite" for a SQLite database; by the file's name unless given. tables (only these, all if
         empty), schema, data: what SQL has. The file replaces what was there, once it is whole. Raises `StorageFull`
         if a copy's node or this one has no room for the database; timeout: seconds, an hour unless given.
+
+        Pipes and symbolic links are written through. A name that implies another format, such as x.csv or x.sql.gz,
+        raises `ParameterError`.
         """
         seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
         work = self._inner.export(
@@ -396,6 +399,8 @@ class Database(_Waiting):
         UTF-8. Of SQL: foreign keys are checked at its end, BEGIN and COMMIT do nothing, ROLLBACK and savepoints are
         refused, and an error tells its line. Other queries of the primary wait meanwhile. Raises `OutcomeUnknown` if
         nobody can say whether it was applied; timeout: seconds, an hour unless given.
+
+        A pipe is first read to its end, into a temporary file.
         """
         seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
         work = self._inner.import_file(path, progress=progress, timeout=seconds)

@@ -7,10 +7,14 @@ that is asked for. SQL is made from it here. So nobody's snapshot waits for a sl
 from __future__ import annotations
 
 import asyncio
+import os
+import tempfile
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from raylite.actors import machine
 from raylite.actors.storage.files import write_all
@@ -18,9 +22,10 @@ from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NotPrimary, Unavailable, Unreachable
+from raylite.policies.errors import Error, NotPrimary, ParameterError, Unavailable, Unreachable
 from raylite.policies.transfer import Kind, Opened, OpenExport, Part, ReadExport
 from raylite.router.query.errand import Router
+from raylite.router.transfer import pipes
 from raylite.router.transfer.dump import Selection, dump
 from raylite.router.transfer.moving import (
     Exported,
@@ -47,6 +52,17 @@ class Exporter:
         self._stop, self._watch = stop, watch
 
     async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
+        """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
+        if pipes.is_stream(path) or pipes.descriptor_of(path) is not None:
+            with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+                copy = Path(folder) / "output"
+                exported = await self._to_file(copy, kind, selection)
+                await on_thread(partial(pipes.send, copy, path, self._stop), self._stop)
+        else:
+            exported = await self._to_file(_regular_target(path), kind, selection)
+        return msgspec.structs.replace(exported, path=str(path))
+
+    async def _to_file(self, path: Path, kind: Kind, selection: Selection) -> Exported:
         """The file at `path`, which replaces what was there; after an error that stands as it was."""
         with beside(path) as image, beside(path) as text:
             actor, bookmark = await self._fetch(image)
@@ -121,9 +137,14 @@ class Exporter:
                     self._watch(Step("writing SQL", done, 0))
 
 
-def kind_of(path: Path) -> Kind:
-    """What a file of this name is to hold: a SQLite database if it ends in .db, .sqlite or .sqlite3, else SQL."""
-    return Kind.SQLITE if path.suffix.lower() in {".db", ".sqlite", ".sqlite3"} else Kind.SQL
+def _regular_target(path: Path) -> Path:
+    """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
+    target = Path(os.path.realpath(path))
+    if not os.path.isdir(target.parent):
+        raise ParameterError(f"there is no folder {target.parent} to export into")
+    if os.path.lexists(target) and not os.path.isfile(target):
+        raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
+    return target
 
 
 def _make(path: Path) -> None:

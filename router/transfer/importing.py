@@ -47,6 +47,7 @@ from raylite.policies.transfer import (
     WriteImport,
 )
 from raylite.router.query.errand import Router
+from raylite.router.transfer import pipes
 from raylite.router.transfer.exporting import RETRY
 from raylite.router.transfer.moving import ImportedFile, Step, Watch, Way, closing, in_parallel, on_thread
 
@@ -64,24 +65,33 @@ class Importer:
 
     async def run(self, path: Path) -> ImportedFile:
         """What was applied; raises the error of the first statement that fails, `OutcomeUnknown` if nobody can say."""
+        if not pipes.is_stream(path) and pipes.descriptor_of(path) != 0:
+            return await self._import(path, str(path))
+        with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+            copy = Path(folder) / "input"
+            await on_thread(partial(pipes.receive, path, copy, self._stop, self._watch), self._stop)
+            return await self._import(copy, str(path))
+
+    async def _import(self, path: Path, name: str) -> ImportedFile:
+        """Apply a regular file. `name` is the path that the caller gave."""
         kind, size = await on_thread(partial(_examine, path), self._stop)
         if kind is Kind.SQL:
             found = await self._move(path, kind, size)
         else:
-            found = await self._move_database(path)
+            found = await self._move_database(path, name)
         return ImportedFile(
-            str(path), size, found.statements, found.bookmark, found.served_by,
+            name, size, found.statements, found.bookmark, found.served_by,
             found.changes, found.rows_read, found.last_row_id, found.size_after, found.region,
         )  # fmt: skip
 
-    async def _move_database(self, path: Path) -> Imported:
+    async def _move_database(self, path: Path, name: str) -> Imported:
         """Moves what is in a SQLite file, its WAL included, as a file of the pages that the primary takes."""
         with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
             ready = Path(folder) / "database"
             try:
                 await on_thread(partial(_take, path, ready, self._stop), self._stop)
             except Corrupt as error:
-                raise ParameterError(f"{path} is damaged: {error.reason}") from error
+                raise ParameterError(f"{name} is damaged: {error.reason}") from error
             kind, size = await on_thread(partial(_examine, ready), self._stop)
             return await self._move(ready, kind, size)
 
@@ -161,7 +171,7 @@ def _examine(path: Path) -> tuple[Kind, int]:
     try:
         with path.open("rb") as file:
             kind = Kind.SQLITE if file.read(len(_SQLITE)) == _SQLITE else Kind.SQL
-            size = os.fstat(file.fileno()).st_size
+            size = file.seek(0, os.SEEK_END)
     except OSError as error:
         raise ParameterError(f"{path} cannot be read: {error.strerror}") from error
     if size > limits.TRANSFER_BYTES:

@@ -1,0 +1,114 @@
+"""Copies between temporary files and streams: pipes, terminals and inherited descriptors.
+
+A transfer needs the size and the digest of a file, and a stream has neither. The copying functions block, and poll so
+that a silent peer cannot keep them past the transfer's deadline or cancellation.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import stat
+from pathlib import Path
+from typing import Final
+
+from raylite.actors import machine
+from raylite.actors.storage.spool import translated
+from raylite.actors.transfers import Stop
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.transfer.moving import Step, Watch
+
+STDIN: Final = Path("/dev/stdin")
+STDOUT: Final = Path("/dev/stdout")
+
+_POLL_MS: Final = 50
+_READ_BYTES: Final = 1 << 20
+_MAX_LINKS: Final = 40
+
+
+def descriptor_of(path: Path) -> int | None:
+    """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
+    for _ in range(_MAX_LINKS):
+        if not os.path.islink(path):
+            break
+        if os.path.realpath(path.parent) == os.path.realpath("/proc/self/fd"):
+            return int(path.name)
+        path = path.parent / path.readlink()
+    return None
+
+
+def is_stream(path: Path) -> bool:
+    """Return whether the path leads to a pipe, a socket or a character device."""
+    try:
+        return stat.S_IFMT(path.stat().st_mode) in (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)
+    except OSError:
+        return False  # The caller reports the error when it opens the path.
+
+
+def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
+    """Copy a stream into a new file. Refuse an empty stream, which usually means that its producer failed."""
+    size = 0
+    try:
+        descriptor = _open(stream, os.O_RDONLY, stop)
+    except OSError as error:
+        raise ParameterError(f"{stream} cannot be read: {error.strerror}") from error
+    try:
+        with translated(target), target.open("xb") as file:
+            while True:
+                _wait(descriptor, select.POLLIN, stop)
+                block = os.read(descriptor, _READ_BYTES)
+                if not block:
+                    break
+                size += len(block)
+                if size > limits.TRANSFER_BYTES:
+                    raise LimitExceeded(str(stream), size, limits.TRANSFER_BYTES, "bytes")
+                file.write(block)
+                watch(Step("reading", size, 0))
+    finally:
+        os.close(descriptor)
+    if not size:
+        raise ParameterError(f"{stream} gave no data. Check the command that writes to the pipe")
+
+
+def send(source: Path, stream: Path, stop: Stop) -> None:
+    """Copy a file into a stream."""
+    size = 0
+    try:
+        descriptor = _open(stream, os.O_WRONLY, stop)
+        try:
+            with source.open("rb") as file:
+                # An inherited descriptor is blocking, and poll guarantees room for PIPE_BUF bytes only.
+                while block := os.pread(file.fileno(), select.PIPE_BUF, size):
+                    _wait(descriptor, select.POLLOUT, stop)
+                    size += os.write(descriptor, block)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise ParameterError(
+            f"{stream} cannot be written: {error.strerror}. The export is incomplete after {size} bytes"
+        ) from error
+
+
+def _open(stream: Path, flags: int, stop: Stop) -> int:
+    inherited = descriptor_of(stream)
+    if inherited is not None:
+        # Opening the path again would lose the offset of a redirected file, and fails for a socket.
+        return os.dup(inherited)
+    while True:
+        stop.check()
+        try:
+            return os.open(stream, flags | os.O_NONBLOCK | os.O_NOCTTY)
+        except OSError as error:
+            if error.errno != errno.ENXIO or not stream.is_fifo():
+                raise
+        machine.here.sleep(_POLL_MS / 1000)  # The named pipe has no reader yet.
+
+
+def _wait(descriptor: int, event: int, stop: Stop) -> None:
+    poller = select.poll()
+    poller.register(descriptor, event)
+    stop.check()
+    while not poller.poll(_POLL_MS):
+        stop.check()
