@@ -28,6 +28,7 @@ from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.router.cli import dataset
+from raylite.router.cli.files import read_sql
 from raylite.router.cli.progress import steps
 from raylite.router.client import api
 from raylite.router.client.background import background
@@ -96,7 +97,7 @@ def run(
 ) -> int:
     """Runs the demo; 0 if every promise was kept and replicas did their part, else 1."""
     console = Console(stderr=as_json, markup=False, emoji=False)
-    script = file.read_text(encoding="utf-8") if file is not None else None
+    script = read_sql(file) if file is not None else None
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
         with steps("raylite demo") as step:
             step(f"starting a cluster with the regions {', '.join(regions)}")

@@ -7,7 +7,10 @@ from typing import Any, Final
 
 import click
 
-from raylite.router.transfer.pipes import STDIN, STDOUT
+from raylite.policies import limits
+from raylite.policies.errors import ParameterError
+from raylite.router.transfer.line_ends import end_comments
+from raylite.router.transfer.pipes import STDIN, STDOUT, descriptor_of, is_stream
 
 
 class _FileOrDash(click.Path):
@@ -23,3 +26,24 @@ class _FileOrDash(click.Path):
 
 INPUT: Final = _FileOrDash(STDIN, exists=True)
 OUTPUT: Final = _FileOrDash(STDOUT, exists=False)
+
+
+def read_sql(path: Path) -> str:
+    """Read a UTF-8 script, keeping the line ends within its values. Raise `ParameterError` if that is not possible."""
+    try:
+        with open(0, "rb", closefd=False) if descriptor_of(path) == 0 else path.open("rb") as file:
+            data = file.read(limits.SCRIPT_BYTES + 1)
+    except OSError as error:
+        raise ParameterError(f"{path} cannot be read: {error.strerror}") from error
+    if not data and is_stream(path):
+        raise ParameterError(f"{path} gave no data. Check the command that writes to the pipe")
+    if len(data) > limits.SCRIPT_BYTES:
+        raise ParameterError(f"{path} has more than {limits.SCRIPT_BYTES} bytes. Use `raylite import`")
+    try:
+        return end_comments(data).decode().removeprefix("\N{BYTE ORDER MARK}")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ParameterError(
+            f"line {line} of {path} is not UTF-8 text. "
+            "Save the SQL as uncompressed UTF-8, or use `raylite import` for a SQLite file"
+        ) from None

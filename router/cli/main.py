@@ -27,6 +27,7 @@ from raylite.router.cli.commands import (
     verify,
 )
 from raylite.router.cli.demo import run as run_demo
+from raylite.router.cli.files import INPUT, read_sql
 from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
@@ -340,9 +341,7 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
 @main.command()
 @click.argument("name")
 @click.option("--command", "sql", help="SQL to run.")
-@click.option(
-    "--file", "path", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="A file of SQL."
-)
+@click.option("--file", "path", type=INPUT, help="A file of SQL, or - for standard input.")
 @click.option(
     "--session",
     "constraint",
@@ -371,7 +370,7 @@ def execute(
     if constraint is not None and moment is not None:
         raise click.UsageError("give either --session or --at: a past state has no session")
     output.understood_time(moment)
-    text = sql if sql is not None else _read(path)
+    text = read_sql(path) if path is not None else sql or ""
     with CliSession.joined(data_dir) as session:
         if moment is not None:
             found = session.read_past(name, text, moment, region)
@@ -395,7 +394,7 @@ main.add_command(simulate)
 @click.option(
     "--file",
     "path",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=INPUT,
     help="Your own SQL to load.",
 )
 @click.option("--regions", default="enam,weur,apac", show_default=True)
@@ -408,11 +407,6 @@ def demo(
 ) -> None:
     """The main job: clients in all regions write, hand on and read; then every copy is checked."""
     sys.exit(run_demo(path, regions.split(","), wan=wan, seconds=seconds, data_dir=data_dir, as_json=as_json))
-
-
-def _read(path: Path | None) -> str:
-    assert path is not None, "checked by the caller"
-    return path.read_text(encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -155,3 +155,32 @@ def test_export_refuses_the_name_of_another_format(shop, tmp_path, name):
 def test_export_format_follows_the_option_then_the_name(shop, tmp_path, name, options, start):
     cli("export", "shop", "--output", tmp_path / name, *options.split())
     assert (tmp_path / name).read_bytes().startswith(start)
+
+
+@pytest.mark.parametrize("command", ["execute", "import"])
+def test_line_ends_within_values_are_kept(shop, command):
+    value = "a\r\nb -- c\rd\n"
+    script = f"-- it's a comment\r\nCREATE TABLE t(a); /* -- \r ' */\r\nINSERT INTO t VALUES('{value}');"
+    with standard_input(script.encode("utf-8-sig")):
+        cli(command, "shop", "--file", "-")
+    assert rows(shop) == [[value]]
+
+
+def test_comment_hides_nothing_in_a_file_with_cr_line_ends(shop, tmp_path):
+    path = tmp_path / "input.sql"
+    path.write_bytes(b"CREATE TABLE t(a);\r-- rows\r\rINSERT INTO t VALUES(1);\r")
+    assert "carriage return" in refusal("import", "shop", "--file", path)
+    cli("execute", "shop", "--file", path)
+    assert rows(shop) == [[1]]
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16", 1)])
+def test_execute_names_the_line_that_is_not_utf8(shop, encoding, line):
+    with standard_input("SELECT 1;\nSELECT 'café';".encode(encoding)):
+        assert f"line {line} of /dev/stdin is not UTF-8" in refusal("execute", "shop", "--file", "-")
+
+
+def test_execute_refuses_an_oversized_file_whole(shop, monkeypatch):
+    monkeypatch.setattr(limits, "SCRIPT_BYTES", len(SQL) - 1)
+    with standard_input(SQL):
+        assert "raylite import" in refusal("execute", "shop", "--file", "-")
