@@ -17,6 +17,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raylite.actors import threads
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -119,9 +120,11 @@ class Imports:
             await _receive(request, upload)
             upload.ready = True
         finally:
-            if not upload.ready:
-                await asyncio.to_thread(upload.path.unlink, missing_ok=True)
-            upload.writing = False
+            try:
+                if not upload.ready:
+                    await threads.run(lambda: upload.path.unlink(missing_ok=True))
+            finally:
+                upload.writing = False
         self._kept.touch(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
@@ -191,15 +194,15 @@ async def _receive(request: Request, upload: Upload) -> None:
         file.write(block)
 
     with translated(upload.path):
-        file = await asyncio.to_thread(upload.path.open, "wb")
+        file = await threads.run(lambda: upload.path.open("wb"), discard=lambda opened: opened.close())
         try:
             async with asyncio.timeout(limits.HTTP_FILE_SECONDS):
                 async for block in blocks_of(parts_of(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES):
-                    await asyncio.to_thread(write, block)
+                    await threads.run(write, block)
         except TimeoutError:
             raise Rejected(408, "the file did not arrive in time. Put it again.") from None
         finally:
-            await asyncio.to_thread(file.close)
+            await threads.run(file.close)
     if digest.hexdigest() != upload.etag:
         raise Rejected(400, f"the file has MD5 {digest.hexdigest()}, not {upload.etag}. Put it again.")
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
+from raylite.actors import threads
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
@@ -41,7 +42,7 @@ class Spool:
     async def place(self) -> Path:
         """A name for one more file; raises `Overloaded` while there is too much, `StorageFull`."""
         async with self._turn:
-            return await asyncio.to_thread(self._place)
+            return await threads.run(self._place)
 
     def begin(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> Job[T]:
         """Work on files, which `close` ends."""
@@ -67,9 +68,10 @@ class Spool:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.removed()
-        if self._ready:
-            await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
-            self._ready = False
+        async with self._turn:  # `place` may be creating the folder.
+            if self._ready:
+                self._ready = False
+                await threads.run(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
     def _place(self) -> Path:
         with translated(self._folder):

@@ -117,7 +117,7 @@ class Exporter:
             done += len(part.data)
             self._watch(Step("fetching", done, opened.size))
 
-        await asyncio.to_thread(_make, image)
+        await on_thread(partial(_make, image))
         await in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
     def _compare(self, actor: str, image: Path, digest: str) -> None:

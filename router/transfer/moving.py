@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from raylite.actors import threads
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.spool import translated
 from raylite.actors.transfers import Stop
@@ -133,7 +134,7 @@ async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
 
     stop: of all work on the transfer; None for a short part of it, beside others that may go on.
     """
-    task = asyncio.ensure_future(asyncio.to_thread(work))
+    task = asyncio.ensure_future(threads.run(work))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
