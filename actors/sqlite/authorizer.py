@@ -15,6 +15,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite import d1_rules
+from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
 from raylite.policies.errors import NotAllowed
 
 
@@ -133,8 +134,7 @@ class Authorizer:
     """SQLite's authoriser for one connection.
 
     own: the engine's own statements pass, set around them; savepoints: so do a caller's, inside of a transaction;
-    wrapped: a whole file runs in one transaction, so the BEGIN and COMMIT that it may have do nothing, set around it;
-    checked: its foreign keys are checked, and that cannot be switched off any more;
+    foreign_keys: the value of the last `PRAGMA foreign_keys` that was compiled, until the engine clears it;
     vacuum: a VACUUM runs, which attaches a nameless file of its own. refusal: why the last action was refused;
     settings, schema, effects, asked: what was compiled since they were last set to False: a SETTING with a value, a
     schema statement, an EFFECT, anything; d1: D1's rules hold, too.
@@ -142,21 +142,21 @@ class Authorizer:
 
     __slots__ = (
         "asked",
-        "checked",
         "d1",
         "effects",
+        "foreign_keys",
         "own",
         "refusal",
         "savepoints",
         "schema",
         "settings",
         "vacuum",
-        "wrapped",
     )
 
     def __init__(self) -> None:
-        self.own = self.wrapped = self.vacuum = self.settings = self.schema = self.effects = self.d1 = False
-        self.asked = self.savepoints = self.checked = False
+        self.own = self.vacuum = self.settings = self.schema = self.effects = self.d1 = False
+        self.asked = self.savepoints = False
+        self.foreign_keys: str | None = None
         self.refusal: NotAllowed | None = None
 
     def __call__(
@@ -170,8 +170,6 @@ class Authorizer:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _LIKE:
             return self._judge_like((second or "off").lower())
-        if self.wrapped and action == apsw.SQLITE_TRANSACTION and first != "ROLLBACK":
-            return apsw.SQLITE_IGNORE
         self.schema = self.schema or action in _SCHEMA
         if self.d1 and action == apsw.SQLITE_FUNCTION:
             # Without a refusal of our own, SQLite's says which function, and where.
@@ -224,9 +222,8 @@ class Authorizer:
             return NotAllowed(
                 shown, "raylite sets this itself; docs/architecture.md lists the PRAGMAs that pass."
             )
-        if self.checked and name == "foreign_keys" and (value or "on").lower() in _OFF:
-            instead = "Put it before all others: a table that is made anew would take rows with it that refer to it."
-            return NotAllowed("PRAGMA foreign_keys=OFF behind other statements of a file", instead)
+        if name == FOREIGN_KEYS:
+            self.foreign_keys = value
         self.settings = self.settings or (use is Use.SETTING and value is not None)
         self.effects = self.effects or use is Use.EFFECT
         return None

@@ -197,6 +197,16 @@ def connect(path: str, flags: int, *, guest: bool = False) -> Connection:
     return connection
 
 
+def enforces_foreign_keys(connection: Connection) -> bool:
+    """Return whether foreign keys are on."""
+    return bool(connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1))
+
+
+def enforce_foreign_keys(connection: Connection, enforced: bool) -> None:
+    """Switch foreign keys on or off. Unlike the PRAGMA, this also works inside a transaction."""
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(enforced))
+
+
 def viewed(connection: apsw.Connection) -> Connection:
     """The connection as this port, where both are needed."""
     return connection
@@ -243,8 +253,6 @@ _SECRET: Final = secrets.token_hex(8)
 """So nobody's text is the same as these."""
 BEGIN: Final = f"BEGIN IMMEDIATE -- {_SECRET}"
 COMMIT: Final = f"COMMIT -- {_SECRET}"
-UNCHECKED: Final = "PRAGMA foreign_keys=OFF"
-"""As the first statement of a transaction it holds for all of that; SQLite ignores it in one that is open."""
 SAVEPOINT: Final = f"SAVEPOINT s_{_SECRET}"
 RELEASE: Final = f"RELEASE s_{_SECRET}"
 ROLLBACK_TO: Final = f"ROLLBACK TO s_{_SECRET}"

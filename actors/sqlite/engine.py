@@ -30,17 +30,19 @@ from raylite.actors.sqlite.connection import (
     RELEASE,
     ROLLBACK_TO,
     SAVEPOINT,
-    UNCHECKED,
     Cursor,
     Dialects,
     Measures,
     OwnStatements,
     Size,
     connect,
+    enforce_foreign_keys,
+    enforces_foreign_keys,
     immutable,
 )
 from raylite.actors.sqlite.errors import CAUGHT, translate
 from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.pragmas import is_on
 from raylite.actors.sqlite.trace import Traced, Tracer, mark_changed
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
@@ -387,9 +389,6 @@ class Engine:
         """The next query of a transaction that its caller opens with the first one, and ends."""
         if not query.step:
             self._row_id = self._trace.last_row_id
-            if query.statements[0].sql == UNCHECKED:
-                self._own.once(UNCHECKED)
-                self._has_settings = True
             self._own.once(BEGIN)
             self.is_open = True
         if not self.is_open:
@@ -404,7 +403,12 @@ class Engine:
         elif self._may_keep_a_part(query):
             self._own.once(SAVEPOINT)
             self._has_savepoint = True
-            self._run_within(query)
+            enforced = enforces_foreign_keys(self._connection)
+            try:
+                self._run_within(query)
+            except CAUGHT:
+                enforce_foreign_keys(self._connection, enforced)  # a savepoint does not restore settings
+                raise
             self._own.once(RELEASE)
             self._has_savepoint = False
         else:
@@ -461,7 +465,10 @@ class Engine:
         if self._reader and not compiled:  # a PRAGMA, maybe
             self._own.read_schema()
         kept, before = compiled and is_small(params), len(self._trace.done)
+        self._authorizer.foreign_keys = None
         self._trace.take(self._cursor.execute(sql, params, can_cache=kept))
+        if self.is_open:
+            self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
         if self._trace.running or len(self._trace.done) == before:
             self._trace.finish()
@@ -469,6 +476,18 @@ class Engine:
             self._trace.describe(statement)
         if kept:
             self._trace.remember()
+
+    def _apply_foreign_keys_pragma(self) -> None:
+        """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
+        value = self._authorizer.foreign_keys
+        if value is None or is_on(value) == enforces_foreign_keys(self._connection):
+            return
+        if not is_on(value) and (self._has_written or self._trace.wrote):
+            raise NotAllowed(
+                "PRAGMA foreign_keys=OFF after a write of the same transaction",
+                "Foreign keys are still on. Run the PRAGMA before the first write.",
+            )
+        enforce_foreign_keys(self._connection, is_on(value))
 
     def _run_script(self, sql: str) -> None:
         self._trace.text(sql)

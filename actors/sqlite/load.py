@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 import apsw
 
-from raylite.actors.sqlite.connection import UNCHECKED, Connection, immutable, overwrite, viewed
+from raylite.actors.sqlite.connection import Connection, immutable, overwrite, viewed
 from raylite.actors.sqlite.engine import Engine, Execution
 from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.file_transaction import FileTransaction
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.sql_text import Text, texts
 from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError, Unreachable
 from raylite.policies.transfer import Kind
-
-_HEAD_BYTES: Final = 4096
-_DEFERRED: Final = "PRAGMA defer_foreign_keys=ON"
-_BEGINS_UNCHECKED: Final = re.compile(
-    r"""
-    (?> (?: [\s\ufeff] | --[^\n]*(?:\n|$) | /\*(?>(?:[^*]|\*(?!/))*)\*/ | PRAGMA\s+defer_foreign_keys\b[^;]*; )* )
-    PRAGMA\s+ (?:main\.)? foreign_keys \s*[=(]\s* ['"]? (?:OFF|0|FALSE|NO)\b
-    """,
-    re.IGNORECASE | re.VERBOSE,
-)
 
 
 class LoadingEngine(Engine):
@@ -37,39 +27,43 @@ class LoadingEngine(Engine):
         """Applies the file within `seconds`; nothing of it stays after an error. Its results are none.
 
         A SQLite file replaces a database that has nothing in it, page by page; it is examined first. It must have our
-        page size. Of SQL:
+        page size.
 
-        Foreign keys are checked at the end, or not at all if the file begins by switching them off; later that is
-        refused, for SQLite would not do it. A BEGIN and a COMMIT do nothing; a ROLLBACK or savepoint is refused. An
-        error of a statement says its line.
+        SQL runs in a `FileTransaction`. A ROLLBACK or savepoint is refused. An error of a statement says its line.
         """
         if self._commits.lost:
             return Execution([], False, self._given_up())
         if load.kind is Kind.SQLITE:
             return self._adopt(load, refusal)
         self._trace.start_loading(seconds, refusal, load.check)
-        self._authorizer.wrapped = True
+        transaction = FileTransaction(self._connection, self._authorizer, self._own)
+
+        def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
+            may_run = self._trace.begin(cursor, sql, bindings)
+            transaction.before_statement(cursor)
+            return may_run
+
+        self._connection.set_authorizer(transaction.authorize)
+        self._cursor.set_exec_trace(before_statement)
         problem: Error | None = None
         text, changes = Text("", 1, 0), self._connection.total_changes()
         try:
-            self._authorizer.checked = not begins_unchecked(_head(load.path))
-            if not self._authorizer.checked:
-                self._own.once(UNCHECKED)
-            self._own.once("BEGIN IMMEDIATE")
-            self._own.once(_DEFERRED)
+            transaction.begin()
             for text in _texts(load.path):
                 self._load(text)
                 load.done, load.statements = text.end, self._trace.loaded
                 load.check()
             text = Text("", 0, 0)
-            self._own.once("COMMIT")
+            transaction.commit()
             self._commits.settle()
             self._count(load, changes)
         except CAUGHT as caught:
             if self._commits.broken:
                 raise
             problem = self._load_failed(caught, text)
-        self._authorizer.wrapped = self._authorizer.checked = False
+        finally:
+            self._connection.set_authorizer(self._authorizer)
+            self._cursor.set_exec_trace(self._trace.begin)
         self._trace.end()
         self._own.restore_settings()
         return Execution([], True, problem)
@@ -143,16 +137,6 @@ def opened(path: Path) -> apsw.Connection:
 def _texts(path: Path) -> Iterator[Text]:
     with translated(path), path.open("rb") as file:
         yield from texts(file)
-
-
-def _head(path: Path) -> str:
-    with translated(path), path.open("rb") as file:
-        return file.read(_HEAD_BYTES).decode(errors="replace")
-
-
-def begins_unchecked(sql: str) -> bool:
-    """Whether it first switches foreign keys off, as `sqlite3`'s `.dump` does: rows may come before their parents."""
-    return _BEGINS_UNCHECKED.match(sql) is not None
 
 
 def _located(error: Error, text: Text, at: int) -> Error:

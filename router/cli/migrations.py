@@ -13,8 +13,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.sqlite.load import begins_unchecked
-from raylite.actors.sqlite.sql_text import statements
 from raylite.actors.storage.spool import translated
 from raylite.policies.errors import Error, OutcomeUnknown, ParameterError, StatementError
 from raylite.router.client.database import AsyncDatabase
@@ -95,18 +93,13 @@ def _write(path: Path, target: Path) -> None:
     """The migration behind what notes it, in its first line, so that lines keep their numbers.
 
     Behind it that could be part of a comment which the migration does not close.
-
-    Foreign keys cannot be switched off in the middle of a transaction. A migration that wants that somewhere has them
-    off from its beginning: else a table that it makes anew would take the rows with it that refer to the old one.
     """
     with translated(path):
         text = path.read_bytes()
-    unchecked = any(begins_unchecked(one) for one in statements(text.decode(errors="replace")))
     name = path.name.replace("'", "''")
     note = f"{' '.join(_CREATE_TABLE.split())} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); "
     with translated(target):
-        begin = b"PRAGMA foreign_keys=OFF; " if unchecked else b""
-        target.write_bytes(begin + note.encode() + text.removeprefix(codecs.BOM_UTF8))
+        target.write_bytes(note.encode() + text.removeprefix(codecs.BOM_UTF8))
 
 
 def _next_number(folder: Path) -> int:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
-from raylite.actors.sqlite.connection import UNCHECKED
+from raylite.actors.sqlite.pragmas import FOREIGN_KEYS, Pragma, is_on, milliseconds, parse_pragma
 from raylite.actors.sqlite.sql_text import statements
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode, Rows, StatementMeta, Value
@@ -51,10 +51,6 @@ _THERE: Final = frozenset(("regexp", "percentile", "uuid4"))
 """Functions that programs bring along, for many builds of SQLite have none of that name."""
 _CHANGES: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """What begins a transaction, as in `sqlite3`."""
-_PRAGMA: Final = re.compile(
-    rf"{GAP}PRAGMA{GAP}(?:main{GAP}\.{GAP})?(\w+){GAP}(?:[=(]{GAP}['\"]?([-\w]+)['\"]?{GAP}\)?{GAP})?$",
-    re.IGNORECASE,
-)
 _SETTLED: Final[dict[str, Value]] = {
     "journal_mode": "wal",
     "synchronous": 2,
@@ -276,7 +272,7 @@ class Connection:
         if _NOTHING.fullmatch(sql):
             return _nothing(), False
         words = [one.upper() for one in _WORDS.match(sql).groups(default="")]  # type: ignore[union-attr]  # always
-        rows = self._run_control(text, words) or self._run_pragma(sql, words[0])
+        rows = self._run_control(text, words) or self._run_pragma(sql)
         if rows is not None:
             return rows, False
         answer = self._ask([text], Mode.RUN, words[0])
@@ -319,9 +315,9 @@ class Connection:
             texts = [checked(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
-        while texts and first_word(texts[0].sql) == "PRAGMA":
+        while texts and _pragma(texts[0].sql):
             self.run_one(texts.pop(0).sql, ())
-        if not any(first_word(one.sql) in ("BEGIN", "SAVEPOINT", "PRAGMA") for one in texts):
+        if not any(first_word(one.sql) in ("BEGIN", "SAVEPOINT") or _pragma(one.sql) for one in texts):
             self._run_batch(texts)
             return
         level, self._level = self._level, None  # only its own BEGIN begins a transaction
@@ -430,29 +426,29 @@ class Connection:
             return None
         return _nothing()
 
-    def _run_pragma(self, sql: str, word: str) -> Rows | None:
+    def _run_pragma(self, sql: str) -> Rows | None:
         """What comes of a PRAGMA for what raylite settles by itself, or this connection does; None for all else."""
-        found = _PRAGMA.match(sql) if word == "PRAGMA" else None
+        found = _pragma(sql)
         if found is None:
             return None
-        name, value = found[1].lower(), found[2]
+        name, value = found
         if name == "busy_timeout":
             if value is not None:
-                self.timeout = max(_LEAST_SECONDS, int(value) / 1000)
+                self.timeout = max(_LEAST_SECONDS, milliseconds(value) / 1000)
             return _nothing("timeout", round(self.timeout * 1000))
         if name == "case_sensitive_like":
-            self._matches_case = _is_on(value or "off")
+            self._matches_case = is_on(value or "off")
             return _nothing()
         if name == "foreign_keys":
             if value is None:
                 return _nothing(name, int(name not in self._settings))
             if self._transaction is None:  # else SQLite ignores it
-                self._set(name, "" if _is_on(value) else UNCHECKED)
+                self._set(name, "" if is_on(value) else f"PRAGMA {name}=OFF")
             return _nothing()
         if name in _SWITCHES:
             if value is None:
                 return _nothing(name, int(name in self._settings))
-            self._set(name, f"PRAGMA {name} = ON" if _is_on(value) else "")
+            self._set(name, f"PRAGMA {name} = ON" if is_on(value) else "")
             return _nothing() if self._transaction is None else None
         if name not in _SETTLED:
             return None
@@ -475,6 +471,12 @@ class Connection:
     def _run_batch(self, texts: list[Text]) -> list[Rows]:
         """What each statement did, all in one transaction; nothing is sent for none."""
         self.check_open()
+        for name, value in filter(None, (_pragma(text.sql) for text in texts)):
+            if name == FOREIGN_KEYS and value is not None and not is_on(value) and name not in self._settings:
+                raise errors.NotSupportedError(
+                    "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
+                    "Run it with execute() first, outside a transaction"
+                )
         return self._ask(texts, Mode.BATCH, "").results if texts else []
 
     def _ask(self, texts: list[Text], mode: Mode, word: str) -> Answer:
@@ -531,8 +533,9 @@ class Connection:
         return answer
 
 
-def _is_on(value: str) -> bool:
-    return value.lower() not in ("off", "0", "false", "no")
+def _pragma(sql: str) -> Pragma | None:
+    """Parse a PRAGMA; return None for any other statement. SQLite applies a setting even under EXPLAIN."""
+    return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
 
 
 def _level(wanted: object) -> str | None:

@@ -19,7 +19,7 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 """Values for `?`, or by name for `:name`, `@name` and `$name`."""
 RowFactory = Callable[[Any, tuple[Value, ...]], Any]
 Column = tuple[str, None, None, None, None, None, None]
-GAP: Final = r"(?>(?:[\s;]|--[^\n]*(?:\n|$)|/\*(?>(?:[^*]|\*(?!/))*)(?:\*/|$))*)"
+GAP: Final = r"(?>(?:[\s;\ufeff]|--[^\n]*(?:\n|$)|/\*(?>(?:[^*]|\*(?!/))*)(?:\*/|$))*)"
 """What stands between the words of a statement."""
 _FIRST: Final = re.compile(rf"{GAP}(\w*)")
 _COUNTED: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.test_engine import Database, batch
 
 from raylite.actors.sqlite.connection import viewed
-from raylite.actors.sqlite.load import Load, LoadingEngine, begins_unchecked
+from raylite.actors.sqlite.load import Load, LoadingEngine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -113,35 +113,24 @@ def test_what_dumps_have_around_their_statements_does_nothing(loading: Loading) 
     assert isinstance(refused.error, NotAllowed)
 
 
+def test_dump_truncated_anywhere_commits_nothing(loading: Loading) -> None:
+    dump = "PRAGMA foreign_keys=OFF;\nBEGIN;\nCREATE TABLE t (a);\nINSERT INTO t SELECT 123; /* x */\nCOMMIT"
+    for length in range(dump.index("BEGIN") + 1, len(dump)):
+        assert isinstance(loading.load(dump[:length]), StatementError), dump[:length]
+    assert loading.commits == []
+    assert loading.load(dump) is None
+
+
 @pytest.mark.parametrize(
-    "sql",
+    "end",
     [
-        "PRAGMA foreign_keys=OFF", "\ufeff-- x\n/* a * b */ /**/PRAGMA  Foreign_Keys ( 'off' ) ;",
-        "PRAGMA defer_foreign_keys = TRUE;\nPRAGMA main.foreign_keys = 0;",
+        "-- COMMIT;", "SELECT 'COMMIT;';", "EXPLAIN COMMIT;", "COMMIT; begin immediate;", "BEGIN; COMMIT;",
+        "CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT 1; END;",
     ],
 )  # fmt: skip
-def test_whether_a_text_begins_without_foreign_keys(sql: str) -> None:
-    assert begins_unchecked(sql)
-    assert not begins_unchecked(sql.replace("foreign_keys", "x").replace("Foreign_Keys", "x"))
-    assert not begins_unchecked(f"SELECT 1; {sql}")
-    assert not begins_unchecked("/* */ " * 1000 + "PRAGMA foreign_keys=ON")
-
-
-def test_foreign_keys_are_not_switched_off_behind_other_statements(loading: Loading) -> None:
-    """SQLite ignores that in a transaction: the table that is dropped took its children's rows with it."""
-    made = """CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1);
-        CREATE TABLE c (p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES (1);"""
-    assert loading.load(made) is None
-    anew = """CREATE TABLE q (id INTEGER PRIMARY KEY); INSERT INTO q SELECT * FROM p;
-        DROP TABLE p; ALTER TABLE q RENAME TO p;"""
-    error = loading.load(f"PRAGMA user_version=2; PRAGMA foreign_keys=OFF; {anew}")
-    assert isinstance(error, NotAllowed)
-    assert "Put it before all others" in str(error)
-    assert (
-        loading.load(f"PRAGMA foreign_keys=OFF; PRAGMA user_version=2; {anew} PRAGMA foreign_keys=ON;")
-        is None
-    )
-    assert loading.rows("SELECT count(*) FROM c") == [(1,)]
+def test_every_begin_needs_its_own_commit(loading: Loading, end: str) -> None:
+    assert "COMMIT" in str(loading.load(f"BEGIN; CREATE TABLE t (a); {end}"))
+    assert loading.commits == []
 
 
 def test_a_statement_that_takes_long_ends_when_the_import_is_to_end(loading: Loading) -> None:

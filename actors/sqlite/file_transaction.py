@@ -1,0 +1,139 @@
+"""Run a SQL file as one transaction while following the file's own BEGIN, COMMIT and foreign key PRAGMAs.
+
+SQLite would reject or ignore those statements inside the enclosing transaction. So `FileTransaction.authorize`
+compiles them to no-ops, and `FileTransaction.before_statement` gives them their meaning.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.authorizer import Authorizer
+from raylite.actors.sqlite.connection import (
+    Connection,
+    OwnStatements,
+    enforce_foreign_keys,
+    enforces_foreign_keys,
+)
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, Pragma, is_on
+from raylite.policies.errors import ConstraintError, NotAllowed, StatementError
+
+_WRITES: Final = frozenset(
+    (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
+)
+_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+_REFERENCES: Final = """
+    SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
+    WHERE child.type = 'table'
+"""
+_VIOLATION: Final = "FOREIGN KEY constraint failed"
+
+
+class FileTransaction:
+    """The transaction of one SQL file. Foreign keys start on, with checks deferred so that rows load in any order.
+
+    SQLite tracks deferred violations with a mere counter. `PRAGMA defer_foreign_keys=OFF` resets it, and deleting an
+    old orphan cancels out a new one. So once any statement has left a violation, the rows themselves are checked.
+    """
+
+    def __init__(self, connection: Connection, authorizer: Authorizer, own: OwnStatements) -> None:
+        self._connection, self._authorizer, self._own = connection, authorizer, own
+        self._intercepted: Pragma | str | None = None
+        self._awaits_commit = False
+        self._saw_violation = False
+        self._initial_tables: set[str] = set()
+        self._changed_tables: set[str] = set()
+
+    def begin(self) -> None:
+        """Open the enclosing transaction."""
+        self._own.once("BEGIN IMMEDIATE")
+        self._own.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+        self._initial_tables = self._tables()
+
+    def authorize(
+        self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
+    ) -> int:
+        """Act as SQLite's authorizer: intercept control statements, and leave the rest to the engine's authorizer."""
+        if self._authorizer.own:
+            return apsw.SQLITE_OK
+        name = (first or "").lower()
+        if action in _WRITES:
+            self._changed_tables.add(name)
+        elif action == apsw.SQLITE_ALTER_TABLE:
+            self._changed_tables.add((second or "").lower())
+        elif action == apsw.SQLITE_TRANSACTION and first != "ROLLBACK":
+            self._intercepted = first
+            return apsw.SQLITE_IGNORE
+        elif action == apsw.SQLITE_PRAGMA and name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS):
+            self._intercepted = Pragma(name, second)
+            return apsw.SQLITE_IGNORE
+        return self._authorizer(action, first, second, database, trigger)
+
+    def before_statement(self, cursor: apsw.Cursor) -> None:
+        """Carry out the statement that was just compiled, if it was intercepted."""
+        self._saw_violation = self._saw_violation or self._has_violation()
+        statement, self._intercepted = self._intercepted, None
+        if isinstance(statement, Pragma):
+            self._apply_pragma(statement)
+        elif statement is not None and not cursor.is_explain:
+            if statement == "BEGIN" and self._awaits_commit:
+                raise StatementError(
+                    "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
+                )
+            self._awaits_commit = statement == "BEGIN"
+
+    def commit(self) -> None:
+        """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
+        if self._awaits_commit:
+            raise StatementError(
+                "the file ends inside a transaction, so it may be truncated: "
+                "get a complete copy, or add the missing COMMIT"
+            )
+        self._check_foreign_keys()
+        self._own.once("COMMIT")
+
+    def _apply_pragma(self, pragma: Pragma) -> None:
+        # This must be idempotent: a changed setting makes SQLite compile, and so report, the same PRAGMA again.
+        if pragma.value is None:
+            return
+        wanted = is_on(pragma.value)
+        if pragma.name == DEFER_FOREIGN_KEYS:
+            self._own.once(f"PRAGMA {DEFER_FOREIGN_KEYS}={wanted}")
+        elif wanted == enforces_foreign_keys(self._connection):
+            return
+        elif not self._awaits_commit:
+            self._check_foreign_keys()
+            enforce_foreign_keys(self._connection, wanted)
+        elif not wanted:
+            raise NotAllowed(
+                "PRAGMA foreign_keys=OFF between BEGIN and COMMIT",
+                "Move it before BEGIN. SQLite ignores it here, so dropping a table could delete its child rows.",
+            )
+
+    def _check_foreign_keys(self) -> None:
+        """Raise if a deferred violation remains. Tables that the file cannot have affected are not read."""
+        if not (self._saw_violation or self._has_violation()):
+            return
+        changed = self._changed_tables | (self._tables() - self._initial_tables)
+        children = {
+            str(child)
+            for child, parent in self._own.once(_REFERENCES)
+            if str(child).lower() in changed or str(parent).lower() in changed
+        }
+        for child in sorted(children):
+            check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
+            for _, rowid, parent, _ in self._own.once(check):
+                row = "a row" if rowid is None else f"rowid {rowid!r}"
+                message = f"{_VIOLATION}: {row} of {child!r} has no parent in {parent!r}"
+                raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
+        if self._has_violation():  # for example, a parent table was dropped and replaced
+            raise ConstraintError(_VIOLATION, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
+        self._saw_violation = False
+
+    def _has_violation(self) -> bool:
+        return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
+
+    def _tables(self) -> set[str]:
+        return {str(name).lower() for (name,) in self._own.once(_TABLES)}
