@@ -532,15 +532,13 @@ class Engine:
         if self._trace.mode in (Mode.BATCH, Mode.MANY):
             done.clear()
             return error
-        cause = str(error)
         if self._commits.settle():
-            cause = cause.replace(" Nothing was applied.", "")
             kept = "the rows before the one that failed stay, as OR FAIL asks"
         elif any(one.changed for one in done):
             kept = f"it is number {len(done) + 1}, those before it stay applied"
         else:
             return error
-        return PartlyApplied(type(error).__name__, cause, kept)
+        return PartlyApplied(type(error).__name__, str(error), kept)
 
     def _clean_up(self) -> None:
         """Ends what the failed query left open, and makes SQLite report a commit that its failure hid."""

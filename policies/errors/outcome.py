@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
 from raylite.policies.errors.base import Error
+
+_SAFE_TO_RETRY: Final = re.compile(
+    r" (?:Nothing was (?:applied|run)\.|The query was not run\.|Try again[^.]*\.|and try again(?=\.))"
+)
+"""What other errors say that is false, or bad advice, once part of the query is committed."""
 
 
 class PartlyApplied(Error):
@@ -12,6 +20,7 @@ class PartlyApplied(Error):
     may_have_applied = True
 
     def __init__(self, kind: str, cause: str, kept: str) -> None:
+        cause = _SAFE_TO_RETRY.sub("", cause)
         super().__init__(kind, cause, kept)
         self.kind, self.cause, self.kept = kind, cause, kept
 

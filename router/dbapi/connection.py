@@ -6,6 +6,7 @@ import re
 import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from itertools import dropwhile
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
@@ -309,21 +310,34 @@ class Connection:
 
         PRAGMAs at its beginning come before that. With `autocommit` of False it belongs to the open transaction.
         """
+        self.check_open()
         if not isinstance(sql, str):
             raise errors.ProgrammingError(f"a script is text, not a {type(sql).__name__}. Nothing was run")
         with errors.translating():
             texts = [checked(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
-        while texts and _pragma(texts[0].sql):
-            self.run_one(texts.pop(0).sql, ())
-        if not any(first_word(one.sql) in ("BEGIN", "SAVEPOINT") or _pragma(one.sql) for one in texts):
-            self._run_batch(texts)
-            return
-        level, self._level = self._level, None  # only its own BEGIN begins a transaction
+        is_batch = not any(
+            first_word(one.sql) in ("BEGIN", "SAVEPOINT") or _pragma(one.sql)
+            for one in dropwhile(lambda one: _pragma(one.sql), texts)
+        )
+        committed = uncommitted = False
+        level = self._level
+        if not is_batch:
+            self._level = None  # only its own BEGIN begins a transaction
         try:
-            for one in texts:
-                self.run_one(one.sql, ())
+            for index, one in enumerate(texts):
+                if is_batch and not _pragma(one.sql):
+                    self._run_batch(texts[index:])
+                    break
+                uncommitted |= self.run_one(one.sql, ())[0].meta.changed_db
+                if self._transaction is None:
+                    committed |= uncommitted and first_word(one.sql) != "ROLLBACK"
+                    uncommitted = False
+        except errors.Error as error:
+            if committed:
+                raise errors.partly_applied(error) from error.__cause__
+            raise
         finally:
             self._level = level
 

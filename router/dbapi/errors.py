@@ -108,6 +108,14 @@ def translated(error: own.Error) -> Error:
     return kind(text, code, error.may_have_applied)
 
 
+def partly_applied(error: Error) -> Error:
+    """Return the error for a script that failed after some of its statements were committed."""
+    kept = "what the script committed before it stays applied"
+    partly = own.PartlyApplied(type(error).__name__, f"{error.message.rstrip('.')}.", kept)
+    text = error.message if isinstance(error, IntegrityError) else str(partly)  # programs parse the former
+    return type(error)(text, error.sqlite_errorcode, may_have_applied=True)
+
+
 def refuse(error: own.Error) -> NoReturn:
     """Raises what stands for the error."""
     raise translated(error) from error

@@ -813,3 +813,13 @@ def test_changes_are_those_of_the_last_statement_that_may_change_rows(connection
     assert connection.execute("SELECT max(b) FROM t").fetchone() == (6,)
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("VACUUM")
+
+
+@pytest.mark.parametrize(("end", "kept"), [("COMMIT;", True), ("ROLLBACK;", False), ("", False)])
+def test_failed_script_says_whether_a_part_was_committed(connection, end, kept):
+    with pytest.raises(dbapi.OperationalError, match="syntax error") as caught:
+        connection.executescript(f"BEGIN; INSERT INTO t VALUES (1, 1); {end} INSRT;")
+    connection.rollback()
+    assert connection.execute("SELECT count(*) FROM t").fetchone() == (kept,)
+    assert caught.value.may_have_applied == kept
+    assert ("Nothing was applied" in str(caught.value)) != kept

@@ -250,6 +250,7 @@ def test_a_script_keeps_what_came_before_the_statement_that_failed(
     )
     assert isinstance(failed.error, PartlyApplied)
     assert "number 3" in str(failed.error)
+    assert "Nothing was" not in str(failed.error)
     assert len(failed.results) == 2
     assert len(database.commits) == (2 if "INSERT" in last else 1)
     assert (3,) not in database.values("SELECT id FROM t")

@@ -134,3 +134,16 @@ def test_a_refusal_for_want_of_a_quorum_has_the_numbers_and_the_next_step() -> N
     text = str(NoQuorum("shop", 2, 3))
     assert "2 durability followers answer, 3 are needed" in text
     assert "raylite status" in text
+
+
+def test_partly_applied_neither_denies_the_write_nor_advises_a_retry():
+    for cause in (
+        errors.NotAllowed("ATTACH", "Use one database."),
+        errors.Interrupted("the query"),
+        errors.NoQuorum("shop", 1, 3),
+        errors.StorageFull("disk", "full"),
+        errors.Unreachable("file", "locked"),
+    ):
+        text = str(PartlyApplied(type(cause).__name__, str(cause), "the first stays"))
+        assert text.startswith(str(cause).partition(". ")[0])
+        assert not any(claim in text for claim in ("Nothing", "not run", "again")), text
