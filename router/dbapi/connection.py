@@ -30,6 +30,7 @@ from raylite.router.dbapi.cursor import (
     matching_case,
     row_factory,
 )
+from raylite.router.dbapi.uncommitted import UncommittedWrites
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """For `autocommit`: `isolation_level` says when a transaction begins."""
@@ -115,7 +116,7 @@ class Connection:
     __slots__ = (
         "__weakref__", "_autocommit", "_changes", "_closed", "_commits", "_failed", "_latest", "_level",
         "_matches_case", "_row_factory", "_savepoints", "_seen", "_session", "_settings", "_sure", "_transaction",
-        "is_current", "text_factory", "timeout", "total_changes",
+        "_uncommitted", "is_current", "text_factory", "timeout", "total_changes",
     )  # fmt: skip
 
     def __init__(
@@ -137,6 +138,7 @@ class Connection:
         self._latest: object = None
         self._transaction: Transaction | None = None
         self._changes, self._commits = threading.RLock(), threading.RLock()
+        self._uncommitted = UncommittedWrites()
         self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
         self._level, self._autocommit = _level(isolation_level), autocommit
@@ -242,10 +244,16 @@ class Connection:
             self._end(Transaction.rollback)
 
     def close(self) -> None:
-        """Ends the connection, and takes back what was not committed. Closing again does nothing."""
+        """Close the connection. Closing again does nothing.
+
+        Uncommitted writes are rolled back, with an `UncommittedWritesWarning`.
+        """
+        discards_writes = bool(self._uncommitted)
         if not self._closed:
             self._end(Transaction.rollback)
         self._closed = True
+        if discards_writes:
+            self._uncommitted.warn()
 
     def create_function(self, name: str, narg: int, func: object, *, deterministic: bool = False) -> None:
         """Does nothing for what SQLite lacks and the database has; raises `NotSupportedError` for all others."""
@@ -390,6 +398,7 @@ class Connection:
     def _leave(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
+        self._uncommitted.clear()
         self._settings.pop("defer_foreign_keys", None)  # SQLite forgets it, too
         return transaction
 
@@ -535,6 +544,10 @@ class Connection:
             answer = transaction.answer(texts, mode=mode, timeout=self.timeout)
             if is_own:
                 transaction.commit(timeout=self.timeout)
+            elif any(one.meta.changed_db for one in answer.results):
+                with self._changes:
+                    if self._transaction is transaction:  # another thread may have ended it
+                        self._uncommitted.mark()
         except BaseException:
             if is_own:
                 transaction.rollback()

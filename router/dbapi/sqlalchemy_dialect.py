@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -115,6 +116,12 @@ class RayliteDialect(SQLiteDialect):
         except BaseException:
             dbapi_connection.rollback()
             raise
+
+    def do_close(self, dbapi_connection: DBAPIConnection) -> None:
+        """Close without a warning: SQLAlchemy discards writes on purpose when, for example, a task is cancelled."""
+        with suppress(dbapi.ProgrammingError):  # already closed
+            dbapi_connection.rollback()
+        dbapi_connection.close()
 
     def do_savepoint(self, connection: Connection, name: str) -> None:
         """Inside of the transaction: before its first write a savepoint would be one itself, and commit by itself.

@@ -33,6 +33,7 @@ from raylite.router.dbapi.types import (
     Timestamp,
     TimestampFromTicks,
 )
+from raylite.router.dbapi.uncommitted import UncommittedWritesWarning
 
 apilevel: Final = "2.0"
 threadsafety: Final = 2
@@ -71,6 +72,7 @@ __all__ = [
     "TimeFromTicks",
     "Timestamp",
     "TimestampFromTicks",
+    "UncommittedWritesWarning",
     "Warning",
     "apilevel",
     "connect",

@@ -32,6 +32,8 @@ def connection(database: Database) -> Iterator[dbapi.Connection]:
     made.execute("CREATE TABLE t (a INTEGER PRIMARY KEY, b)").close()
     made.commit()
     yield made
+    if made.in_transaction:
+        made.rollback()
     made.close()
 
 
@@ -286,7 +288,8 @@ def test_a_transaction_lasts_from_the_first_change_to_its_commit_or_rollback(
     connection.rollback()
     assert connection.execute(count).fetchone() == (1,)
     connection.execute("DELETE FROM t")
-    connection.close()
+    with pytest.warns(dbapi.UncommittedWritesWarning):
+        connection.close()
     assert other.execute(count).fetchone() == (1,)
 
 
@@ -653,7 +656,8 @@ def test_a_connection_that_is_forgotten_in_a_transaction_holds_nobody_up(
 ) -> None:
     forgotten = dbapi.connect(database)
     forgotten.execute("INSERT INTO t VALUES (1, 0)")
-    del forgotten
+    with pytest.warns(dbapi.UncommittedWritesWarning):
+        del forgotten
     connection.timeout = 2.0  # the transaction would end by itself later
     connection.execute("INSERT INTO t VALUES (2, 0)")
     connection.commit()
@@ -752,7 +756,8 @@ def test_a_finalizer_may_take_a_transaction_back_on_any_thread(
     forgotten.execute("INSERT INTO u VALUES (1)")
 
     def close() -> None:
-        forgotten.close()
+        with pytest.warns(dbapi.UncommittedWritesWarning):
+            forgotten.close()
         is_closed.set()
 
     background.loop.call_soon_threadsafe(close)

@@ -1,0 +1,58 @@
+"""Warn when a connection ends with writes that were neither committed nor rolled back."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import warnings
+import weakref
+
+
+class UncommittedWritesWarning(RuntimeWarning):
+    """A connection was closed, garbage collected or left open at exit, and its uncommitted writes were discarded.
+
+    This is not a `ResourceWarning`, because Python hides those by default.
+    """
+
+
+class UncommittedWrites:
+    """Tracks whether one connection has uncommitted writes. The connection's lock protects it."""
+
+    def __init__(self) -> None:
+        self._opened_at = _caller()
+        self._finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
+
+    def __bool__(self) -> bool:
+        return self._finalizer is not None and self._finalizer.alive
+
+    def mark(self) -> None:
+        """Record a write. Until `clear`, garbage collection and interpreter exit give the warning."""
+        if not self:
+            self._finalizer = weakref.finalize(self, _warn, self._opened_at, os.getpid())
+
+    def clear(self) -> None:
+        """Record the end of the transaction."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+
+    def warn(self) -> None:
+        """Give the warning now."""
+        _warn(self._opened_at, os.getpid())
+
+
+def _caller() -> str:
+    """Return the file and line of the nearest caller outside raylite."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("raylite."):
+        frame = frame.f_back
+    return "an unknown place" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def _warn(opened_at: str, pid: int) -> None:
+    if pid != os.getpid():  # a forked child does not end its parent's transaction
+        return
+    message = (
+        f"The raylite.dbapi connection opened at {opened_at} ended with uncommitted writes, which were discarded. "
+        "Call commit() or rollback(), or connect with autocommit=True to commit each statement."
+    )
+    warnings.warn(message, UncommittedWritesWarning, stacklevel=1)
