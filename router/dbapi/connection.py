@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Generator, Iterable
+import warnings
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from itertools import dropwhile
 from types import TracebackType
@@ -227,6 +228,14 @@ class Connection:
         return [
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
         ]
+
+    def run_batch(self, texts: Sequence[Text]) -> list[Rows]:
+        """Run statements atomically and return the rows of each. Deprecated: use `batch`.
+
+        Outside a transaction the statements are committed at once.
+        """
+        warnings.warn("Connection.run_batch() is deprecated; use batch()", DeprecationWarning, stacklevel=2)
+        return self._run_batch(list(texts))
 
     def commit(self) -> None:
         """Makes the open transaction take effect, if there is one and `autocommit` is not True.
