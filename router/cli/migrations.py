@@ -8,10 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import os
+import re
 import tempfile
+from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+
+import click
 
 from raylite.actors.storage.spool import translated
 from raylite.policies.errors import Error, OutcomeUnknown, ParameterError, StatementError
@@ -20,12 +25,22 @@ from raylite.router.transfer.moving import Watch
 
 TABLE: Final = "d1_migrations"
 SUFFIX: Final = ".sql"
+_NESTED: Final = "migration.sql"
+"""The file in each migration's own folder, as Prisma and Drizzle write them."""
 _DIGITS: Final = 4
+_FIRST_NUMBER: Final = re.compile(r"(\D*)(\d+)")
 _CREATE_TABLE: Final = (
     f'CREATE TABLE IF NOT EXISTS "{TABLE}"('
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
+
+
+class Migration(NamedTuple):
+    """A SQL file. The database records its name, which is its path relative to the migrations folder."""
+
+    name: str
+    path: Path
 
 
 def create(folder: Path, message: str, now: datetime) -> Path:
@@ -46,32 +61,55 @@ def create(folder: Path, message: str, now: datetime) -> Path:
     return path
 
 
-def files(folder: Path) -> list[Path]:
-    """The migrations of a folder, in the order of their names; raises `ParameterError` if there is no such folder."""
+def files(folder: Path) -> list[Migration]:
+    """Return the SQL files in and below a folder, ordered by number. Hidden files and folders are left out.
+
+    Raises `ParameterError` if there is no such folder.
+    """
     if not folder.is_dir():
         raise ParameterError(f"there is no folder {folder} with migrations")
-    return sorted((path for path in folder.iterdir() if path.suffix == SUFFIX), key=lambda path: path.name)
+    found = [Migration(path.relative_to(folder).as_posix(), path) for path in _sql_files(folder)]
+    return sorted(found, key=lambda one: _order(one.name))
 
 
-async def pending(database: AsyncDatabase, folder: Path) -> list[Path]:
-    """The migrations of a folder that the database does not have, in order; nothing is written."""
-    applied = await _applied(database)
-    return [path for path in files(folder) if path.name not in applied]
+async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
+    """Return the migrations that the database lacks, in order. Name skipped SQL files on standard error.
+
+    Raises `ParameterError` if the database does not show which migrations it has.
+    """
+    applied, found = await _applied(database), files(folder)
+    names = {one.name for one in found}
+    known = applied | names
+    newest = max(filter(_is_plain, applied & names), key=_order, default=None)
+    missing = []
+    for migration in found:
+        if migration.name in applied:
+            continue
+        if reason := _reason_to_skip(migration.name, known, newest):
+            click.echo(f"Warning: skipped {migration.name!r}: {reason}.", err=True)
+        else:
+            missing.append(migration)
+    if _NESTED in applied - names and any("/" in one.name for one in missing):
+        raise ParameterError(
+            f"the database records {_NESTED!r} without its folder, so that migration could run twice. Name the "
+            f"folder first: UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'"
+        )
+    return missing
 
 
-async def apply(database: AsyncDatabase, path: Path, progress: Watch | None = None) -> bool:
+async def apply(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
     """Applies a migration in one transaction; False if somebody else did at the same time.
 
     Raises what an import raises: nothing of it was applied then. `OutcomeUnknown` if nobody can say.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
-        text = Path(folder, path.name)
-        await asyncio.to_thread(_write, path, text)
+        text = Path(folder, migration.path.name)
+        await asyncio.to_thread(_write, migration, text)
         try:
             await database.import_file(text, progress=progress)
         except (OutcomeUnknown, StatementError) as error:
             try:
-                is_there = path.name in await _applied(database)
+                is_there = migration.name in await _applied(database)
             except Error:
                 raise error from None
             if not is_there:
@@ -89,14 +127,68 @@ async def _applied(database: AsyncDatabase) -> frozenset[str]:
     return frozenset(str(row[0]) for row in await session.prepare(f'SELECT name FROM "{TABLE}"').raw())
 
 
-def _write(path: Path, target: Path) -> None:
+def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
+    real = os.path.realpath(folder)
+    if real in ancestors:  # a symbolic link forms a cycle
+        return
+    try:
+        paths = [path for path in folder.iterdir() if not path.name.startswith(".")]
+    except OSError as error:
+        raise ParameterError(f"{folder} cannot be read: {error.strerror}") from error
+    for path in paths:
+        if path.is_dir():
+            yield from _sql_files(path, (*ancestors, real))
+        elif path.suffix.lower() == SUFFIX:
+            yield path
+
+
+def _order(name: str) -> tuple[str, int, str]:
+    """Return a sort key that puts `9_b` before `10_a`, and `V9` before `V10`."""
+    found = _FIRST_NUMBER.match(name)
+    return (found[1], int(found[2]), name) if found else (name, 0, name)
+
+
+def _stem(name: str) -> str:
+    """Return `1_a` for each of `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
+    folder, _, file = name.rpartition("/")
+    return folder if folder and file.lower() == _NESTED else name[: -len(SUFFIX)]
+
+
+def _is_plain(name: str) -> bool:
+    return "/" not in name and name.endswith(SUFFIX)
+
+
+def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str | None:
+    """Return why an unrecorded SQL file must not be applied, or None.
+
+    raylite 0.1, like wrangler by default, sees only plain `NAME.sql` files. A user may therefore have applied any other
+    file as a copy, or by hand.
+
+    Args:
+        name: The file's path relative to the migrations folder.
+        known: The names in the folder and in the database.
+        newest: The folder's last plain migration that the database has.
+    """
+    if _is_plain(name):
+        return None
+    stem = _stem(name)
+    if "/" in stem:
+        return f"only NAME{SUFFIX} and NAME/{_NESTED} are migrations"
+    if stem + SUFFIX in known:
+        return f"{stem + SUFFIX!r} is the same migration"
+    if newest is not None and _order(name) < _order(newest):
+        return f"the later migration {newest!r} was applied without it. To apply it, rename it to {stem + SUFFIX!r}"
+    return None
+
+
+def _write(migration: Migration, target: Path) -> None:
     """The migration behind what notes it, in its first line, so that lines keep their numbers.
 
     Behind it that could be part of a comment which the migration does not close.
     """
-    with translated(path):
-        text = path.read_bytes()
-    name = path.name.replace("'", "''")
+    with translated(migration.path):
+        text = migration.path.read_bytes()
+    name = migration.name.replace("'", "''")
     note = f"{' '.join(_CREATE_TABLE.split())} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); "
     with translated(target):
         target.write_bytes(note.encode() + text.removeprefix(codecs.BOM_UTF8))
@@ -104,5 +196,6 @@ def _write(path: Path, target: Path) -> None:
 
 def _next_number(folder: Path) -> int:
     """One more than the highest number that a name begins with."""
-    numbers = (path.name.partition("_")[0] for path in files(folder))
-    return max((int(one) for one in numbers if one.isdecimal()), default=0) + 1
+    names = [one.name for one in files(folder) if "/" not in _stem(one.name)]
+    numbers = (number for prefix, number, _ in map(_order, names) if not prefix)
+    return max(numbers, default=0) + 1

@@ -69,7 +69,7 @@ def test_migrations_are_applied_in_order_and_the_one_that_fails_changes_nothing(
             await migrations.apply(database, wrong)
         assert await rows(database, "SELECT count(*) FROM users") == [0]
         assert await names(database, folder) == [wrong.name]
-        wrong.write_text("INSERT INTO users VALUES (1, 'a')")
+        wrong.path.write_text("INSERT INTO users VALUES (1, 'a')")
         assert await migrations.apply(database, wrong)
         assert await rows(database, "SELECT name FROM users") == ["x;y"]
         applied = "SELECT name FROM d1_migrations WHERE applied_at > '2026' ORDER BY id"
@@ -96,7 +96,7 @@ def test_a_table_that_is_made_anew_takes_no_rows_with_it_that_refer_to_it(
 
     async def case(database: AsyncDatabase) -> None:
         first, second, wrong = await migrations.pending(database, folder)
-        wrong.write_text("INSERT INTO nowhere VALUES (1)")
+        wrong.path.write_text("INSERT INTO nowhere VALUES (1)")
         assert await migrations.apply(database, first)
         assert await migrations.apply(database, second)
         assert await rows(database, "SELECT author FROM posts") == [1]
@@ -181,3 +181,65 @@ def test_a_new_migration_has_the_next_number_as_wrangler_counts(tmp_path: Path, 
             migrations.create(folder, wrong, NOW)
     with pytest.raises(ParameterError, match="no folder"):
         migrations.files(tmp_path / "missing")
+
+
+@pytest.fixture
+def migrate(database, served, tmp_path):
+    """Add files that log their own names, apply a folder, and return the whole log."""
+    database.exec("CREATE TABLE log (name)")
+
+    async def apply(folder):
+        target = served.drivers[-1].database()
+        for migration in await migrations.pending(target, folder):
+            assert await migrations.apply(target, migration)
+        return await rows(target, "SELECT name FROM log ORDER BY rowid")
+
+    def migrate(*added, folder=""):
+        for name in added:
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(f"INSERT INTO log VALUES ('{name}')")
+        return served.run(lambda: apply(tmp_path / folder))
+
+    return migrate
+
+
+def test_all_layouts_are_applied_once_in_numeric_order(migrate, tmp_path, capsys):
+    ordered = [
+        "1_a.sql",
+        "02_b/migration.sql",
+        "3_C.SQL",
+        "9-d.sql",
+        "10_e/migration.sql",
+        "V9.sql",
+        "V10.sql",
+    ]
+    (tmp_path / "loop").symlink_to(tmp_path)
+    assert migrate(*ordered, "._1_a.sql", ".old/migration.sql") == ordered
+    assert migrate() == ordered
+    assert capsys.readouterr().err == ""
+    assert migrations.create(tmp_path, "f", NOW).name == "0011_f.sql"
+
+
+def test_other_sql_files_are_named_and_not_applied(migrate, capsys):
+    others = ["1_a/down.sql", "archive/0_x/migration.sql", "2_b/migration.sql"]
+    assert migrate("1_a/migration.sql", "2_b.sql", *others) == ["1_a/migration.sql", "2_b.sql"]
+    warnings = capsys.readouterr().err
+    assert all(f"skipped {name!r}" in warnings for name in others)
+
+
+def test_files_that_earlier_releases_passed_over_do_not_run_late_or_twice(migrate, tmp_path, capsys):
+    before = migrate("10_c.sql", "11_copy.sql")
+    (tmp_path / "11_copy.sql").unlink()
+    skipped = ["1_a/migration.sql", "2_B.SQL", "11_copy/migration.sql"]
+    new = ["9_b.sql", "12_d/migration.sql"]
+    assert migrate(*skipped, *new) == before + new
+    warnings = capsys.readouterr().err
+    assert all(f"skipped {name!r}" in warnings for name in skipped)
+
+
+def test_migration_recorded_without_its_folder_does_not_run_twice(migrate, database):
+    migrate("1_a/migration.sql", folder="1_a")
+    with pytest.raises(ParameterError, match="UPDATE d1_migrations"):
+        migrate("2_b/migration.sql")
+    database.exec("UPDATE d1_migrations SET name = '1_a/migration.sql' WHERE name = 'migration.sql'")
+    assert migrate() == ["1_a/migration.sql", "2_b/migration.sql"]
