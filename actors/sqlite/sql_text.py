@@ -27,6 +27,7 @@ _TRIGGER: Final = re.compile(
 )
 _END: Final = re.compile(rb"(?>%b*)END(?>%b*);" % (_GAP, _GAP), re.IGNORECASE)
 _NOTHING: Final = re.compile(rb"(?>(?:%b|--[^\n]*\Z|/\*(?:[^*]|\*(?!/))*\Z|;)*)" % _GAP)
+_TEXT_AFTER_CR: Final = re.compile(rb"\r[ \t]*+\S")
 _COMMENTS: Final = (b"--", b"/*")
 _CLOSING: Final = {b"'": b"'", b'"': b'"', b"`": b"`", b"[": b"]", b"--": b"\n", b"/*": b"*/"}
 
@@ -42,14 +43,16 @@ class Text(msgspec.Struct, frozen=True):
 def texts(file: BinaryIO) -> Iterator[Text]:
     """The file's statements in order, several in a text; what follows the last semicolon is the last one.
 
-    Raises `LimitExceeded` for a statement that is longer than SQLite takes, `StatementError` for NUL characters and
-    bytes that are not UTF-8, OSError.
+    Raises `LimitExceeded` for a statement that is longer than SQLite takes, `StatementError` for NUL characters,
+    bytes that are not UTF-8 and comments that end in a bare carriage return, OSError.
     """
     line, end = 1, 0
     for piece in _pieces(file):
         end += len(piece)
         skipped = len(_BOM) if end == len(piece) and piece.startswith(_BOM) else 0
-        yield Text(_decoded(piece[skipped:], line), line, end)
+        sql = _decoded(piece[skipped:], line)
+        _check_line_endings(piece, line)
+        yield Text(sql, line, end)
         line += piece.count(b"\n")
 
 
@@ -126,6 +129,26 @@ def _statement_end(data: bytes, begin: int) -> int | None:
             return None
         at = closed + len(_CLOSING[kind])
     return None
+
+
+def _check_line_endings(piece: bytes, line: int) -> None:
+    """Reject a `--` comment that hides the lines after it: SQLite ends such a comment only at a line feed."""
+    if not _TEXT_AFTER_CR.search(piece):
+        return
+    at = 0
+    while (found := _EVENT.match(piece, at)) is not None:
+        kind, at = found[1], found.end()
+        if kind == b";":
+            continue
+        closed = piece.find(_CLOSING[kind], at)
+        end = len(piece) if closed < 0 else closed + len(_CLOSING[kind])
+        if kind == b"--" and _TEXT_AFTER_CR.search(piece, at, end):
+            where = line + piece.count(b"\n", 0, at)
+            raise StatementError(
+                f"line {where} of the file has a comment that ends in a bare carriage return, so SQLite would "
+                "skip the text after it: convert the line endings to LF or CRLF"
+            )
+        at = end
 
 
 def _decoded(piece: bytes, line: int) -> str:

@@ -244,3 +244,13 @@ def test_batches_go_on_as_before_after_a_file(tmp_path: Path) -> None:
     assert batch(database.writer, "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)").error is None
     assert isinstance(batch(database.writer, "BEGIN", "INSERT INTO t VALUES (2)").error, NotAllowed)
     database.writer.close()
+
+
+def test_comment_cannot_hide_statements_behind_a_carriage_return(loading: Loading) -> None:
+    assert "carriage return" in str(
+        loading.load("CREATE TABLE t (a);\r-- rows\r  INSERT INTO t VALUES (1);\r")
+    )
+    assert loading.commits == []
+    harmless = "-- a\r\r\nCREATE TABLE t (a);\r/* --\rb */ INSERT INTO t VALUES ('--\rc'); -- end\r"
+    assert loading.load(harmless) is None
+    assert loading.rows("SELECT a FROM t") == [("--\rc",)]
