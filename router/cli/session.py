@@ -191,24 +191,24 @@ class CliSession:
         with moving(f"Importing into {name}") as progress:
             return database.import_file(path, progress=progress)
 
-    def pending_migrations(self, name: str, folder: Path) -> list[Path]:
+    def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         """The migrations of a folder that a database does not have."""
         return background.run(self._pending_migrations(name, folder))
 
     def apply_migrations(self, name: str, folder: Path) -> list[str]:
         """Applies them in order; the names of those that this call applied."""
         applied: list[str] = []
-        for path in self.pending_migrations(name, folder):
-            with moving(f"Applying {path.name}") as progress:
-                if background.run(self._apply_migration(name, path, progress), limits.LONGEST_QUERY_SECONDS):
-                    applied.append(path.name)
+        for one in self.pending_migrations(name, folder):
+            with moving(f"Applying {one.name}") as progress:
+                if background.run(self._apply_migration(name, one, progress), limits.LONGEST_QUERY_SECONDS):
+                    applied.append(one.name)
         return applied
 
-    async def _pending_migrations(self, name: str, folder: Path) -> list[Path]:
+    async def _pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         return await migrations.pending(await api.connect_async(name), folder)
 
-    async def _apply_migration(self, name: str, path: Path, progress: Watch) -> bool:
-        return await migrations.apply(await api.connect_async(name), path, progress)
+    async def _apply_migration(self, name: str, migration: migrations.Migration, progress: Watch) -> bool:
+        return await migrations.apply(await api.connect_async(name), migration, progress)
 
     async def _queries(self) -> list[UnderWay]:
         overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
