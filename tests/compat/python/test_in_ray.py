@@ -51,7 +51,7 @@ def test_tasks_and_actors_need_the_name_alone_and_their_errors_come_out_whole(
 def test_a_serve_deployment_needs_the_name_alone(serve: Any, database: raylite.Database) -> None:
     class Orders:
         def __init__(self, name: str) -> None:
-            self._connection = dbapi.connect(name)
+            self._connection = dbapi.connect(name, autocommit=True)
 
         def add(self, n: int) -> object:
             self._connection.execute("INSERT INTO t VALUES (2, ?)", [n])
@@ -87,7 +87,7 @@ def test_a_parallel_read_is_of_one_bookmark_while_others_write(database: raylite
 
 def test_rays_own_reader_takes_the_driver(database: raylite.Database) -> None:
     name = database.name
-    insert_many = dbapi.connect(database).executemany
+    insert_many = dbapi.connect(database, autocommit=True).executemany
     insert_many("INSERT INTO t VALUES (?, ?)", [(n, n * n) for n in range(5)])
     found = importlib.import_module("ray.data").read_sql(
         "SELECT n FROM t", lambda: dbapi.connect(name, consistency="first-primary"), num_cpus=0.1
