@@ -18,7 +18,7 @@ from raylite.actors.sqlite.connection import (
     enforces_foreign_keys,
 )
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, Pragma, is_on
-from raylite.policies.errors import ConstraintError, NotAllowed, StatementError
+from raylite.policies.errors import ConstraintError, StatementError
 
 _WRITES: Final = frozenset(
     (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
@@ -41,8 +41,8 @@ class FileTransaction:
     def __init__(self, connection: Connection, authorizer: Authorizer, own: OwnStatements) -> None:
         self._connection, self._authorizer, self._own = connection, authorizer, own
         self._intercepted: Pragma | str | None = None
-        self._awaits_commit = False
-        self._saw_violation = False
+        self._awaits_commit = self._keys_suspended = False
+        self._needs_check = False
         self._initial_tables: set[str] = set()
         self._changed_tables: set[str] = set()
 
@@ -73,7 +73,7 @@ class FileTransaction:
 
     def before_statement(self, cursor: apsw.Cursor) -> None:
         """Carry out the statement that was just compiled, if it was intercepted."""
-        self._saw_violation = self._saw_violation or self._has_violation()
+        self._needs_check = self._needs_check or self._has_violation()
         statement, self._intercepted = self._intercepted, None
         if isinstance(statement, Pragma):
             self._apply_pragma(statement)
@@ -83,6 +83,7 @@ class FileTransaction:
                     "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
                 )
             self._awaits_commit = statement == "BEGIN"
+            self._resume_keys()
 
     def commit(self) -> None:
         """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
@@ -106,15 +107,22 @@ class FileTransaction:
         elif not self._awaits_commit:
             self._check_foreign_keys()
             enforce_foreign_keys(self._connection, wanted)
-        elif not wanted:
-            raise NotAllowed(
-                "PRAGMA foreign_keys=OFF between BEGIN and COMMIT",
-                "Move it before BEGIN. SQLite ignores it here, so dropping a table could delete its child rows.",
-            )
+        elif wanted:
+            self._resume_keys()
+        else:
+            # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
+            self._keys_suspended = True
+            enforce_foreign_keys(self._connection, False)
+
+    def _resume_keys(self) -> None:
+        """End an OFF that came after the file's BEGIN. SQLite would have left no orphan, so the rows are checked."""
+        if self._keys_suspended:
+            self._keys_suspended, self._needs_check = False, True
+            enforce_foreign_keys(self._connection, True)
 
     def _check_foreign_keys(self) -> None:
         """Raise if a deferred violation remains. Tables that the file cannot have affected are not read."""
-        if not (self._saw_violation or self._has_violation()):
+        if not (self._needs_check or self._has_violation()):
             return
         changed = self._changed_tables | (self._tables() - self._initial_tables)
         children = {
@@ -130,7 +138,7 @@ class FileTransaction:
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
         if self._has_violation():  # for example, a parent table was dropped and replaced
             raise ConstraintError(_VIOLATION, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
-        self._saw_violation = False
+        self._needs_check = False
 
     def _has_violation(self) -> bool:
         return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])

@@ -144,11 +144,21 @@ def test_old_orphan_in_an_unrelated_table_does_not_block_an_import(database, run
     assert orders(database) == [1, 2, 3, 9]
 
 
-@pytest.mark.parametrize("path", [*FILES, "transaction", "transaction batch"])
+@pytest.mark.parametrize("path", FILES)
+@pytest.mark.parametrize("end", ["COMMIT;", f"{ON} COMMIT;"])
+def test_off_after_begin_keeps_child_rows_but_commits_no_orphan(database, run, path, end):
+    for orphaning in (DELETE, ORPHAN):
+        with pytest.raises(ConstraintError):
+            run(path, f"BEGIN; {OFF} {orphaning} {end}")
+    run(path, f"BEGIN; {DELETE} {OFF} {REBUILD} {end} {DELETE}")
+    assert orders(database) == [3]
+
+
+@pytest.mark.parametrize("path", ["transaction", "transaction batch"])
 def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
     script = DELETE + OFF + REBUILD
     with pytest.raises(NotAllowed, match="foreign_keys=OFF"):
-        run(path, f"BEGIN; {script} COMMIT;" if path in FILES else script)
+        run(path, script)
     assert orders(database) == [1, 2, 3]
 
 
