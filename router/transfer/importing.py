@@ -49,7 +49,6 @@ from raylite.policies.transfer import (
 from raylite.router.query.errand import Router
 from raylite.router.transfer import pipes
 from raylite.router.transfer.exporting import RETRY
-from raylite.router.transfer.line_ends import check_comments
 from raylite.router.transfer.moving import ImportedFile, Step, Watch, Way, closing, in_parallel, on_thread
 
 _PROGRESS_STEPS: Final = 100_000
@@ -77,7 +76,6 @@ class Importer:
         """Apply a regular file. `name` is the path that the caller gave."""
         kind, size = await on_thread(partial(_examine, path), self._stop)
         if kind is Kind.SQL:
-            await on_thread(partial(check_comments, path, self._stop.check), self._stop)
             found = await self._move(path, kind, size)
         else:
             found = await self._move_database(path, name)
