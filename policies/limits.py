@@ -52,6 +52,15 @@ LOG_READ_SECONDS = 2.0
 """A follower that has not answered within this time what its log holds is passed over for another one."""
 RETRY_SECONDS = 0.3
 PROMISE_SECONDS = 2 * LEASE_SECONDS
+RESTART_WAIT_SECONDS = 10.0
+"""A takeover whose quorum relies on restarted followers waits for all members until this long after the restart."""
+RESTART_GRACE_SECONDS = 1.0
+"""The shortest such wait. It lets members that are up, but far away, answer."""
+EVIDENCE_SECONDS = 3.0
+"""The time that such a takeover has to look for confirmed entries in cold storage and in local copies."""
+SKIPPED_EPOCHS_LEAST = 256
+SKIPPED_EPOCHS_MOST = 1280
+"""The fewest and most epochs that it skips if it stops waiting. The absent members may have seen those epochs."""
 REMEMBERED_PLACES = 65_536
 """Entries of which a copy remembers the digest, to judge bookmarks exactly."""
 REMEMBERED_EPOCHS = 1000

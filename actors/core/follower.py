@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.history import History
 from raylite.actors.core.log import (
     HeldLog,
     Location,
@@ -70,6 +71,7 @@ class FollowerLog:
     """One database in one follower.
 
     has_room, wall_us: whether its disk has room, and what its wall clock shows, as leaders are told; set from outside.
+    recovered: the log was read from disk at `started`. See `Promised.unverified_seconds`.
 
     Invariants: an epoch below `promised` changes nothing; what is given up or dropped is never answered for again.
     """
@@ -85,6 +87,7 @@ class FollowerLog:
         promised: int = 0,
         gave_up: bool = False,
         dropped: bool = False,
+        recovered: bool = False,
         started: float,
     ) -> None:
         self.database, self.incarnation, self.held = database, incarnation, held
@@ -93,6 +96,7 @@ class FollowerLog:
         self.has_room = True
         self.wall_us = 0
         self._joined_at = started
+        self._unverified_since = started if recovered else None
 
     @property
     def index(self) -> LogIndex:
@@ -149,10 +153,15 @@ class FollowerLog:
             case m.Rebase():
                 return self._rebase(message, to)
             case m.Trim():
-                return [*self.held.trim(message.held), Reply(to, m.Trimmed(self.database, self.base))]
+                return [*self._trim(message), Reply(to, m.Trimmed(self.database, self.base))]
             case m.Release():
                 self.allegiance.release(message.epoch, now)
                 return [Reply(to, m.Released(self.database)), *self.tick(now)]
+
+    def conflicts_with(self, history: History) -> bool:
+        """Return whether this log and a confirmed history have diverged, so that neither continues the other."""
+        own = History(self.confirmed, self.index.epochs)
+        return history.contradicts(self.confirmed) or own.contradicts(history.end)
 
     def joins_anew(self, message: m.Join) -> bool:
         """Whether this log is gone, or makes way for an empty one; what is deleted stays so."""
@@ -165,7 +174,7 @@ class FollowerLog:
 
     def tick(self, now: float) -> list[Effect]:
         """Promises that waited for a lease which is over by now; call it at least every tenth of a lease."""
-        return [effect for asked in self.allegiance.due(now) for effect in self._answer(asked)]
+        return [effect for asked in self.allegiance.due(now) for effect in self._answer(asked, now)]
 
     # Whether the database is known here
 
@@ -211,9 +220,9 @@ class FollowerLog:
     def _promise(self, asked: Asked, now: float) -> list[Effect]:
         if asked.message.epoch > self.promised and self.allegiance.waits(asked, now):
             return []
-        return self._answer(asked)
+        return self._answer(asked, now)
 
-    def _answer(self, asked: Asked) -> list[Effect]:
+    def _answer(self, asked: Asked, now: float) -> list[Effect]:
         epoch, number = asked.message.epoch, asked.message.number
         if epoch <= self.promised:
             return [Reply(asked.to, self._refused(number))]
@@ -222,9 +231,10 @@ class FollowerLog:
             return [Reply(asked.to, m.Unknown(self.database, number))]
         stored = self.allegiance.promise(epoch)
         index, tail = self.index, self._promised_tail()
+        unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
         answer = m.Promised(
             self.database, number, epoch, tail, self.confirmed, self.base, members, tuple(index.epochs),
-            index.tail_us, self.wall_us,
+            index.tail_us, self.wall_us, unverified_seconds,
         )  # fmt: skip
         return [*stored, Reply(asked.to, answer)]
 
@@ -251,8 +261,13 @@ class FollowerLog:
         try:
             effects += self.held.extend(start, pieces, message.pieces)
         except Corrupt:
+            if self.held.would_cut_confirmed(start, pieces):
+                # The leader lacks acknowledged writes, and this log may be their last copy.
+                return [*effects, Reply(to, self._mismatch(message))]
             return [*self._give_up(), Reply(to, m.Unknown(self.database, message.number, True))]
         effects += self.held.confirm(message)
+        if self._unverified_since is not None and self._is_up_to_date(message):
+            self._unverified_since = None
         founded = self.held.index.members is not None
         # The end of this very append, never the own tail: what lies behind it may be another leader's.
         place = message.place
@@ -260,6 +275,19 @@ class FollowerLog:
             self.database, message.number, message.epoch, place, leased, self.has_room, founded, self.wall_us
         )
         return [*effects, Reply(to, answer)]
+
+    def _is_up_to_date(self, message: m.Append) -> bool:
+        """A leader knows all confirmed entries only after it has confirmed one in its own epoch.
+
+        Appends that catch a follower up carry a lowered mark, at their own last entry, so they prove nothing.
+        """
+        is_current = not message.pieces or message.confirmed.sequence <= message.previous.sequence
+        return is_current and message.confirmed.epoch == message.epoch and self.confirmed == message.confirmed
+
+    def _trim(self, message: m.Trim) -> list[Store]:
+        if self.conflicts_with(History(message.held, message.epochs)):
+            return []
+        return self.held.trim(message.held)
 
     def _follow(self, epoch: int) -> list[Store]:
         """A leader of a higher epoch is thereby promised it."""

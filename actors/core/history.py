@@ -66,6 +66,21 @@ class History:
                 str(bookmark), lost if self._is_lost(bookmark) else "is not in this database's history"
             )
 
+    def contains(self, bookmark: Bookmark) -> bool:
+        """Return whether the log has this entry. Without its digest, only the table of epochs decides."""
+        return self.covers(bookmark) and self._stands(bookmark)
+
+    def remembers(self, bookmark: Bookmark) -> bool:
+        """Return whether `contains` compares digests for this entry, and so is exact."""
+        return bookmark.sequence in self._digests
+
+    def contradicts(self, confirmed: Bookmark) -> bool:
+        """Return whether the log has passed this confirmed entry without including it, which means data loss.
+
+        Entries that an operator gave up with `raylite recover` do not count.
+        """
+        return self.covers(confirmed) and not self._stands(confirmed) and not self._is_lost(confirmed)
+
     def _is_lost(self, bookmark: Bookmark) -> bool:
         """Whether it is of an entry behind the last one that a rebuild found; there the table leaps."""
         before = 0

@@ -213,6 +213,11 @@ class Leader:
         return self.changes_members or any(one.refuses for one in self.peers.values())
 
     @property
+    def conflicts(self) -> dict[Member, Bookmark]:
+        """The followers that hold confirmed entries which this log lacks, with their confirmed marks."""
+        return {one.member: one.conflict for one in self.peers.values() if one.member and one.conflict}
+
+    @property
     def confirmed(self) -> Bookmark:
         """The newest confirmed entry."""
         return self.confirmation.place
@@ -279,6 +284,12 @@ class Leader:
         if peer.member is None:
             del self.peers[peer_id]
 
+    def isolate(self, peer_id: str, confirmed: Bookmark, now: float) -> None:
+        """Leave the log of this follower untouched: it has a confirmed entry that this log lacks."""
+        peer = self.peers[peer_id]
+        peer.heard(now)
+        peer.isolate(confirmed)
+
     def missing(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """The shell no longer has the bytes of ordinal `first`, which it was to ship: a follower has them."""
         peer = self.peers.get(peer_id)
@@ -321,7 +332,7 @@ class Leader:
         if peer is None or self.fenced:
             return []
         match reply:
-            case m.Appended() if reply.epoch == self.epoch:
+            case m.Appended() if reply.epoch == self.epoch and peer.conflict is None:
                 return self._appended(peer, reply, now)
             case m.Mismatch() if reply.epoch == self.epoch:
                 return self._mismatch(peer, reply, now)
@@ -330,7 +341,7 @@ class Leader:
             case m.NoRoom() if reply.epoch == self.epoch:
                 return self._filled(peer, reply, now)
             case m.Unknown():
-                peer.refuses = True
+                peer.refuses, peer.conflict = True, None
                 return []
             case m.Refused() if reply.epoch > self.epoch:
                 self.fenced = True
@@ -407,6 +418,7 @@ class Leader:
         if not peer.expects(reply.number):
             return []
         peer.heard(now)
+        peer.conflict = None
         for place in (reply.tail, reply.confirmed):
             ordinal = self.window.find(place)
             if ordinal is not None:

@@ -373,6 +373,11 @@ class HeldLog:
             effects.append(StorePiece(piece, data))
         return effects
 
+    def would_cut_confirmed(self, start: int, pieces: Sequence[Piece]) -> bool:
+        """Return whether `extend` would have to replace a confirmed piece."""
+        confirmed = self.index.pieces[start : self.index.find(self.confirmed) or 0]
+        return any(old.place != new.place for old, new in zip(confirmed, pieces, strict=False))
+
     def _kept(self, start: int, pieces: Sequence[Piece]) -> int:
         """How many pieces of the log stay: all, unless one of `pieces` differs from the one in its place."""
         for count, piece in enumerate(self.index.pieces[start : start + len(pieces)], start):

@@ -94,10 +94,14 @@ class Rebase(Message, frozen=True):
 
 
 class Trim(Message, frozen=True):
-    """Cold storage holds everything up to `held`, a confirmed entry: the log need not, as far as it is confirmed."""
+    """Cold storage holds everything up to `held`, a confirmed entry: the log need not, as far as it is confirmed.
+
+    epochs: the leader's table of epochs. A follower whose confirmed mark contradicts it trims nothing.
+    """
 
     incarnation: str
     held: Bookmark
+    epochs: tuple[tuple[int, int], ...] = ()
 
 
 class Release(Message, frozen=True):
@@ -151,6 +155,8 @@ class Promised(Message, frozen=True):
 
     epochs: (epoch, sequence of its first entry), ascending, for all of the log; tail_us: the time in that entry;
     wall_us: what the follower's wall clock shows, 0 if it does not say.
+    unverified_seconds: the time since the follower read this log from disk, None once a leader has brought the log up
+    to date. Until then the log may come from an older disk snapshot.
     """
 
     number: int
@@ -162,6 +168,7 @@ class Promised(Message, frozen=True):
     epochs: tuple[tuple[int, int], ...] = ()
     tail_us: int = 0
     wall_us: int = 0
+    unverified_seconds: float | None = None
 
 
 class Appended(Message, frozen=True):
@@ -191,7 +198,10 @@ class NoRoom(Message, frozen=True):
 
 
 class Mismatch(Message, frozen=True):
-    """`previous` is not held, nothing was changed. tail: the last whole entry; confirmed: its confirmed mark."""
+    """`previous` is not held, or the append would replace confirmed entries. Nothing was changed.
+
+    tail: the last whole entry; confirmed: its confirmed mark.
+    """
 
     number: int
     epoch: int

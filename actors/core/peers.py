@@ -107,6 +107,7 @@ class Peer:
     seconds, in microseconds, to have what its wall clock shows. `reached`: a place before the window that it has
     acknowledged over this connection, and so holds. `agreed`: where the window began when somebody was last asked to
     read for it: the log of that one is this leader's up to there, whatever the window is by the time of the answer.
+    `conflict`: the follower's confirmed mark, if the leader's log lacks that entry. Such a follower is only probed.
     """
 
     def __init__(self, peer_id: str, member: Member | None, place: Bookmark, now: float) -> None:
@@ -128,6 +129,7 @@ class Peer:
         self.refuses = self.low = self.full = False
         self.reached: Bookmark | None = None
         self.agreed = place
+        self.conflict: Bookmark | None = None
 
     @property
     def connected(self) -> bool:
@@ -143,8 +145,8 @@ class Peer:
         return self.connected and number >= self.numbers_from
 
     def answers(self, now: float) -> bool:
-        """Whether it has answered lately."""
-        return now - self.heard_at < PEER_SILENCE_SECONDS
+        """Whether it has answered lately. The answers of an isolated follower do not count."""
+        return now - self.heard_at < PEER_SILENCE_SECONDS and self.conflict is None
 
     def is_stuck(self, now: float) -> bool:
         """Whether what was sent is overdue."""
@@ -182,6 +184,11 @@ class Peer:
         """What follows `after` is being read for it."""
         self._reset(State.CATCHING_UP)
         self.place, self._sent_at = after, now
+
+    def isolate(self, confirmed: Bookmark) -> None:
+        """Stop sending entries to a follower that has confirmed another history, and stop reading from it."""
+        self._reset(State.PROBING if self.connected else State.AWAY)
+        self.conflict, self.acked = confirmed, -1
 
     def stall(self) -> None:
         """The read came to nothing; the next tick tries again."""

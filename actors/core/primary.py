@@ -371,6 +371,9 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader:
+            if isinstance(reply, m.Mismatch) and self._shows_data_loss(self.leader, peer_id, reply):
+                self.leader.isolate(peer_id, reply.confirmed, now)
+                return []
             return self._carry(self.leader.received(peer_id, reply, now), now)
         found = [one for one in self.members.everyone if peer_of(one) == peer_id]
         for member in found:
@@ -425,7 +428,8 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader is None:
-            return list(self.takeover.tick(now))
+            adopted = self.takeover.decide(now)
+            return self.begin(adopted, now) if adopted else list(self.takeover.tick(now))
         return [*self._carry(self.leader.tick(now), now), *(self.queries.tick(now) if self.queries else ())]
 
     def is_stranded(self, now: float) -> bool:
@@ -444,6 +448,13 @@ class PrimaryCore:
         return self._end()
 
     # Steps
+
+    def _shows_data_loss(self, leader: Leader, peer_id: str, reply: m.Mismatch) -> bool:
+        """A follower that accepts this epoch can only have confirmed entries of this log, unless some were lost."""
+        peer = leader.peers.get(peer_id)
+        if peer is None or peer.member is None or reply.epoch != leader.epoch or self.history is None:
+            return False
+        return not self.history.contains(reply.confirmed)
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
         return take.Takeover(self.database, members, self.directory, jitter=jitter)

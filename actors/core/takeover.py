@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import enum
+import math
+
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.history import History
+from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import PROMISE_SECONDS, RETRY_SECONDS
-from raylite.policies.quorum import Member, Members, is_quorum
+from raylite.policies.quorum import Member, Members, is_quorum, may_agree
 
 
 class Ask(msgspec.Struct, frozen=True):
@@ -35,12 +40,27 @@ class Adopted(msgspec.Struct, frozen=True):
     clock_us: int | None = None
 
 
+class _Wait(enum.Enum):
+    """The stages of a takeover that misses members after a restart. Each stage starts a new attempt."""
+
+    FOR_MEMBERS = enum.auto()
+    FOR_REQUIRED_ENTRY = enum.auto()
+    OVER = enum.auto()
+
+
 class Takeover:
     """One attempt after another until a quorum has promised the same epoch.
 
     Invariants: all of `promises` are for `epoch`; a log that ends before an entry that some follower knows to be
     confirmed is not adopted: the next promise may bring a better one. A refusal tells a higher epoch, the next attempt
     goes above it.
+
+    A restarted follower may have been restored from a disk snapshot, and then lacks entries that it acknowledged. If
+    such followers and the absent members could have formed a quorum, the takeover waits for the absent members. When
+    that wait ends, it adopts only a log that reaches the `required` entry, and in a much higher epoch.
+
+    awaited: the absent members, empty if the promises are enough; expects_evidence: set by a caller that will call
+    `require` once there are such members; conflicting: followers that confirmed another history than the best log.
     """
 
     def __init__(self, database: str, members: Members, directory: str, *, jitter: float) -> None:
@@ -59,6 +79,29 @@ class Takeover:
         self._first = True
         self._next_attempt = 0.0
         self._next_ask = 0.0
+        self.awaited: tuple[Member, ...] = ()
+        self.conflicting: tuple[Member, ...] = ()
+        self.expects_evidence = False
+        self.required: Bookmark | None = None
+        self._without_log: set[Member] = set()
+        self._restarted_at = -math.inf
+        self._wait_until: float | None = None
+        self._wait = _Wait.FOR_MEMBERS
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether only the absent members can have the `required` entry."""
+        if self._wait is _Wait.FOR_MEMBERS or not self.awaited or self.required is None:
+            return False
+        return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
+
+    def require(self, confirmed: Bookmark | None) -> None:
+        """Do not go on without the absent members unless the log reaches this entry. None lifts the condition."""
+        self.required, self.expects_evidence = confirmed, False
+
+    def decide(self, now: float) -> Adopted | None:
+        """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
+        return self._adopt(now) if self.awaited and self.adopted is None else None
 
     def tick(self, now: float) -> list[Ask]:
         """Asks again whoever has not answered; starts a new attempt after a refusal."""
@@ -94,7 +137,12 @@ class Takeover:
                 self.promises[member] = reply
                 if reply.wall_us:
                     self._clocks[member] = reply.wall_us - int(now * 1e6)
-                return self._adopt()
+                if reply.unverified_seconds is not None:
+                    self._restarted_at = max(self._restarted_at, now - reply.unverified_seconds)
+                return self._adopt(now)
+            case m.Unknown():
+                self._without_log.add(member)
+                return self.decide(now)
             case _:
                 pass
         return None
@@ -102,6 +150,7 @@ class Takeover:
     def _begin(self, now: float) -> None:
         self.epoch = self._highest + 1
         self.promises, self._clocks = {}, {}
+        self.awaited, self._wait_until = (), None
         self._next_ask = now
 
     def _ask(self, member: Member) -> Ask:
@@ -115,16 +164,23 @@ class Takeover:
             self._next_attempt = now if self._first else now + RETRY_SECONDS * self._jitter
             self._first = False
 
-    def _adopt(self) -> Adopted | None:
-        source, best = max(self.promises.items(), key=lambda item: _rank(item[1].tail))
+    def _adopt(self, now: float) -> Adopted | None:
+        source, best = max(
+            self.promises.items(), key=lambda item: (len(self._supporters(item[1])), _rank(item[1].tail))
+        )
+        supporters = self._supporters(best)
+        self.conflicting = tuple(member for member in self.promises if member not in supporters)
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.everyone for member in newest.everyone):
                 self._next_ask = 0.0
             self.members = newest
-        confirmed = max((one.confirmed for one in self.promises.values()), key=_rank)
+        confirmed = max((self.promises[member].confirmed for member in supporters), key=_rank)
         is_whole = best.tail.sequence >= confirmed.sequence
-        if self.epoch <= self._highest or not is_whole or not is_quorum(self.members, self.promises):
+        if self.epoch <= self._highest or not is_whole or not is_quorum(self.members, supporters):
+            return None
+        self.awaited = self._find_awaited()
+        if self.awaited and not self._may_go_on(now):
             return None
         clocks = sorted(self._clocks.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
@@ -132,6 +188,52 @@ class Takeover:
             self.epoch, best.tail, confirmed, source, self.members, best.epochs, best.tail_us, clock_us
         )
         return self.adopted
+
+    def _supporters(self, candidate: m.Promised) -> list[Member]:
+        """Return the followers that could continue this log without dropping a confirmed entry that they hold.
+
+        Normally that is all of them for the newest log. After data loss there are two confirmed histories, and epochs
+        do not say which one is in use. Only one can have a quorum of supporters.
+        """
+        history = History(candidate.tail, candidate.epochs)
+        return [
+            member
+            for member, one in self.promises.items()
+            if one is candidate
+            or history.contains(one.confirmed)
+            or one.confirmed.sequence > one.tail.sequence
+        ]
+
+    def _find_awaited(self) -> tuple[Member, ...]:
+        verified = [member for member, one in self.promises.items() if one.unverified_seconds is None]
+        if not may_agree(self.members, verified):
+            return ()
+        answered = {*self.promises, *self._without_log}
+        return tuple(member for member in self.members.everyone if member not in answered)
+
+    def _may_go_on(self, now: float) -> bool:
+        """Advance the wait for absent members. Return whether to adopt a log without them."""
+        match self._wait:
+            case _Wait.FOR_MEMBERS:
+                if self._wait_until is None:
+                    self._wait_until = max(
+                        now + limits.RESTART_GRACE_SECONDS, self._restarted_at + limits.RESTART_WAIT_SECONDS
+                    )
+                if now >= self._wait_until and not self.expects_evidence:
+                    # Ask again: the evidence may come from a primary that took over after these promises.
+                    self._wait, self._highest = _Wait.FOR_REQUIRED_ENTRY, self.epoch
+            case _Wait.FOR_REQUIRED_ENTRY:
+                if not self.is_blocked:
+                    # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
+                    # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
+                    least, most = limits.SKIPPED_EPOCHS_LEAST, limits.SKIPPED_EPOCHS_MOST
+                    self._wait, self._highest = (
+                        _Wait.OVER,
+                        self.epoch + least + int((most - least) * self._jitter),
+                    )
+            case _Wait.OVER:
+                return not self.is_blocked
+        return False
 
 
 def _rank(place: Bookmark) -> tuple[int, int]:

@@ -75,7 +75,7 @@ def reign_status(
     other problems, "" for none."""
     leader = reign.leader if reign else None
     knows = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
-    problems = [*_problems(leader, boottime()), *more, uploads.problem if uploads else ""]
+    problems = [*_problems(reign, boottime()), *more, uploads.problem if uploads else ""]
     return ActorStatus(
         name,
         "primary",
@@ -97,13 +97,35 @@ def reign_status(
     )
 
 
-def _problems(leader: Leader | None, now: float) -> list[str]:
-    if leader is None:
-        return ["no quorum of its followers has promised yet"]
+def _takeover_problem(core: PrimaryCore | None) -> str:
+    if core is not None and core.takeover.conflicting:
+        names = ", ".join(one.follower for one in core.takeover.conflicting)
+        return f"data loss: {names} confirmed another history than the other followers. Start all followers"
+    if core is None or not core.takeover.awaited:
+        return "no quorum of its followers has promised yet"
+    absent = ", ".join(one.follower for one in core.takeover.awaited)
+    if not core.takeover.is_blocked:
+        return f"waiting briefly for {absent}, because other followers have restarted"
+    return (
+        f"not opening, to prevent data loss: entry {core.takeover.required} was confirmed, but the followers that "
+        f"answer lack it. A disk may have been restored from a snapshot. Start {absent}, or accept the loss with "
+        f"`raylite resolve {core.name}`"
+    )
+
+
+def _problems(core: PrimaryCore | None, now: float) -> list[str]:
+    if core is None or core.leader is None:
+        return [_takeover_problem(core)]
+    leader = core.leader
     followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
-    silent = [name for one, name in followers if not one.answers(now)]
+    silent = [name for one, name in followers if not one.answers(now) and not one.conflict]
     lost = [name for one, name in followers if one.refuses]
     return [
+        *(
+            f"data loss: {member.follower} holds confirmed entries up to {mark} that this database lacks. Its log is "
+            f"kept, and it stores no new writes. Run `raylite resolve {core.name}` to save that state as a file"
+            for member, mark in leader.conflicts.items()
+        ),
         *(f"{one} does not answer" for one in silent),
         *(f"{one} holds this database no more" for one in lost),
         *(f"{one} has no room left on its disk" for one in leader.voters.low),
@@ -206,7 +228,7 @@ async def ask_for_rest(idleness: Idleness, registrar: Registrar, database_id: st
 
 async def is_settled(leader: Leader, archiving: Archiving | None) -> bool:
     """Whether all that a primary has confirmed is in cold storage, if there is any, and it has nothing else."""
-    if leader.heals or leader.confirmation.unconfirmed:
+    if leader.heals or leader.conflicts or leader.confirmation.unconfirmed:
         return False
     place = leader.confirmed
     if archiving is not None:

@@ -101,7 +101,9 @@ class Replacing:
             return wanted[0] if wanted else None
 
         def silence(member: Member) -> float:
-            return now - leader.peers[peer_of(member)].heard_at
+            """Replacing a follower with a conflicting log would end the report of data loss."""
+            peer = leader.peers[peer_of(member)]
+            return 0.0 if peer.conflict else now - peer.heard_at
 
         longest = max(current, key=silence)
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None

@@ -23,6 +23,7 @@ from raylite.actors.core.primary import Respond, Waiting
 from raylite.actors.core.takeover import Adopted, Ask
 from raylite.actors.links import Link
 from raylite.actors.machine import boottime, wall_us
+from raylite.actors.primary.evidence import supply_evidence
 from raylite.actors.primary.log_reading import LogReading
 from raylite.actors.service import Hold, Service
 from raylite.actors.stream.codec import Payload
@@ -171,6 +172,7 @@ class Relay:
         self._informed: set[str] = set()
         self._confirmed_us = 0
         self.read = LogReading(reign, self._link).read
+        service.hold(supply_evidence(reign.takeover, service, reign.name))
         self._ticker = service.hold(self._tick())
 
     # Events from the database
@@ -202,9 +204,13 @@ class Relay:
 
     def trim(self, held: Bookmark) -> None:
         """Tells followers that cold storage holds everything up to this confirmed entry."""
+        leader, history = self.core.leader, self.core.history
+        if leader is None or history is None:
+            return
         for member in self.core.contacts:
-            trim = m.Trim(self.core.database, member.incarnation, held)
-            self._link(member).post(trim, lambda reply: None)
+            if member not in leader.conflicts:
+                trim = m.Trim(self.core.database, member.incarnation, held, history.epochs)
+                self._link(member).post(trim, lambda reply: None)
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
         """Begins to put one in another's place; nothing happens while a change is under way."""

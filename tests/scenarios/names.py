@@ -109,7 +109,7 @@ class Entries:
                 return text == "yes"
             case _ if kind is int:
                 return int(text or 0)
-            case _ if kind is float:
+            case _ if kind in (float, float | None):
                 return float(text or 0)
             case _:
                 return text or ""

@@ -117,7 +117,7 @@ def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_poss
         core.queries.admit(foreign, 0.0)
     beyond_the_lease = LEASE_SECONDS - LEASE_DRIFT_SECONDS
     for number, peer in enumerate((A, B), 3):
-        core.received(peer, m.Mismatch(DATABASE, number, 1, foreign, foreign), beyond_the_lease)
+        core.received(peer, m.Mismatch(DATABASE, number, 1, foreign, origin(DATABASE)), beyond_the_lease)
     with pytest.raises(BookmarkError):
         core.queries.admit(foreign, beyond_the_lease)
 

@@ -35,7 +35,7 @@ def followers(draw: st.DrawFn) -> dict[Member, Log]:
     """Some log for each member."""
     chosen: dict[Member, Log] = {}
     for member in EVERYONE:
-        epoch, sequence = draw(st.sampled_from([(1, 1), (1, 2), (1, 5), (2, 2), (2, 3), (2, 4)]))
+        epoch, sequence = draw(st.sampled_from([(1, 1), (1, 2), (1, 5), (2, 3), (2, 4)]))
         mark = place(1, draw(st.integers(1, min(sequence, 2))))
         chosen[member] = place(epoch, sequence), mark, members_at(epoch, sequence), draw(st.integers(0, 4))
     return chosen

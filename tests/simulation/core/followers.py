@@ -75,6 +75,7 @@ class FollowerProcess(Process):
                 HeldLog(found.index(), found.confirmed),
                 promised=found.promised,
                 gave_up=found.gave_up,
+                recovered=True,
                 started=self.now(),
             )
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tests.simulation.core.checkers import Checker
 from tests.simulation.core.entries import Made
 from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
@@ -126,6 +127,11 @@ class Outgoing:
 
     def _received(self, peer: str, reply: m.FromFollower) -> None:
         self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
+        leader = self._primary.core.leader
+        if isinstance(reply, m.Mismatch) and leader is not None and leader.conflicts:
+            self._primary.around.checkers.violated(
+                Checker.KEPT, f"the leader reports data loss: {leader.conflicts}"
+            )
 
     # Appends
 

@@ -165,6 +165,8 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
     if relay is None or relay.core.leader is None:
         return f"{name} is not open"
     core = relay.core
+    if core.leader.conflicts:
+        raise Violation(f"{name} reports data loss, but no disk was restored: {core.leader.conflicts}")
     if core.members.following:
         return f"{name} has two sets of members"
     for member in core.members.current:

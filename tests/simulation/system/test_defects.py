@@ -60,11 +60,11 @@ def _founded_anew(patch: Patch) -> None:
 
     adopt = Takeover._adopt  # pyright: ignore[reportPrivateUsage]
 
-    def adopted(self: Takeover) -> Any:
+    def adopted(self: Takeover, now: float) -> Any:
         for member, one in self.promises.items():
             known = min(one.confirmed, one.tail, key=lambda place: place.sequence)
             self.promises[member] = msgspec.structs.replace(one, confirmed=known)
-        return adopt(self)
+        return adopt(self, now)
 
     patch.setattr(HeldLog, "found", found)
     patch.setattr(Membership, "name_again", _nothing)

@@ -144,7 +144,7 @@ def test_a_follower_that_missed_the_founding_keeps_what_it_has_acknowledged() ->
             for one in (nodes[0], nodes[4]):
                 system.power_off(one)
             system.kill(REGISTRY)
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(5 + limits.RESTART_WAIT_SECONDS):
                 assert await rows(database) == [1, 99]
 
         await driver.start(use())

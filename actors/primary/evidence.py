@@ -1,0 +1,63 @@
+"""Find confirmed entries without asking the followers, for a takeover that cannot trust its quorum.
+
+Cold storage and the records of database copies only ever name confirmed entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from raylite.actors import log
+from raylite.actors.cold.boot import open_archive
+from raylite.actors.core.takeover import Takeover
+from raylite.actors.service import Service
+from raylite.actors.storage.directory import Record
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Corrupt, Error
+from raylite.policies.system import Settings, copy_directory
+
+
+async def supply_evidence(takeover: Takeover, service: Service, name: str) -> None:
+    """Give the takeover the newest confirmed entry, if it asks for one. An ordinary takeover reads nothing."""
+    takeover.expects_evidence = True
+    while takeover.adopted is None:
+        if takeover.awaited and takeover.expects_evidence:
+            takeover.require(await newest_confirmed(service, takeover.database))
+        await asyncio.sleep(limits.RETRY_SECONDS)
+    if takeover.awaited:
+        absent = ", ".join(one.follower for one in takeover.awaited)
+        text = (
+            f"Took over without {absent} after a restart of followers. If a follower's disk was restored from a "
+            f"snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."
+        )
+        log.note(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
+
+
+async def newest_confirmed(service: Service, database_id: str) -> Bookmark | None:
+    """Return the newest entry in this node's copies or in cold storage. Skip a source that fails or is slow."""
+    copies = service.place(copy_directory(database_id, "primary")).parent
+    found: list[Bookmark] = []
+    with suppress(Error, TimeoutError):
+        async with asyncio.timeout(limits.EVIDENCE_SECONDS):
+            found += await asyncio.to_thread(_in_copies, copies)
+            found += await asyncio.to_thread(_in_cold_storage, service.settings, database_id)
+    return max(found, default=None)
+
+
+def _in_copies(copies: Path) -> list[Bookmark]:
+    """A reboot invalidates a copy's file, but its record still proves that the entry was confirmed."""
+    found: list[Bookmark] = []
+    with suppress(OSError):
+        for path in copies.glob("*/record"):
+            with suppress(OSError, Corrupt):
+                record = Record.decode(path.read_bytes())
+                found.append(record.goal or record.certain)
+    return found
+
+
+def _in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
+    held = open_archive(settings.cold, settings.system_id, database_id).held() if settings.cold else None
+    return [held.newest.bookmark] if held else []
