@@ -282,6 +282,8 @@ COLD_RETRY_SECONDS = 1.0
 COLD_LONGEST_RETRY_SECONDS = 60.0
 COLD_NEAR_SECONDS = 5.0
 """A copy that took no longer for what was uploaded meanwhile goes on from there with the stream."""
+COLD_CHECK_SECONDS = 5.0
+"""A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
 CANCELLED_QUERIES = 1000
 """So many that were cancelled last each process remembers, in case they come to run there."""
 LONG_QUERY_SECONDS = 1.0

@@ -140,6 +140,10 @@ class Uploading:
         # An attempt that failed may have uploaded something: the next one finds out first.
         self._end = None
 
+    def restart(self) -> None:
+        """Find out again what is held, without waiting for the next retry."""
+        self._end, self._retry_at = None, 0.0
+
     @property
     def refusal(self) -> Overloaded | None:
         """Why no more may be written: so much waits. None if it may."""

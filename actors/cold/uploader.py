@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment import Contents
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import fetch_small
@@ -41,7 +41,7 @@ class Source(Protocol):
         """The newest confirmed entry."""
         ...
 
-    def has(self, place: Bookmark) -> bool:
+    async def has(self, place: Bookmark) -> bool:
         """Whether this is a place of the log, as far as that can still be told."""
         ...
 
@@ -70,7 +70,7 @@ class Uploader:
     """One database's uploads, on one event loop. on_held is told every newer entry that is held, in order.
 
     gap: set when the source does not have what follows the log that is held, a few times in a row: it may be that those
-    who have it do not answer now.
+    who have it do not answer now. foreign: the archive's newest entry if the source never had it, see `may_change`.
     """
 
     def __init__(
@@ -78,6 +78,7 @@ class Uploader:
     ) -> None:
         self.core, self.gap = Uploading(), asyncio.Event()
         self._archive, self._source, self._ground, self._on_held = archive, source, ground, on_held
+        self.foreign: Bookmark | None = None
         self._wake = asyncio.Event()
         self._moved = asyncio.Event()
         self._last_us = self._lacked = 0
@@ -91,7 +92,32 @@ class Uploader:
 
     def state(self) -> UploadState:
         """How uploads stand."""
-        return self.core.state(self._ground.now())
+        state = self.core.state(self._ground.now())
+        if self.foreign is None:
+            return state
+        problem = (
+            f"cold storage holds entry {self.foreign}, but this log never had it. Either a clone of this system uses "
+            "the same cold storage, or disks were restored from a snapshot, which is data loss. Uploads and retention "
+            "are stopped. A clone needs its own cold storage. On the original, stop any clone and run "
+            "`raylite resolve NAME --take-cold-storage`"
+        )
+        return msgspec.structs.replace(state, problem=problem)
+
+    async def may_change(self, held: Held | None) -> bool:
+        """Return whether the archive ends in this log's history. Ask before adding to it or deleting from it."""
+        ends = [held.newest.bookmark] if held else []
+        if held is None or held.gap:
+            segments = await self._ground.work(self._archive.segments)
+            ends += [name.last for name, _ in segments if name.whole]
+        newest = max(ends, default=None)
+        self.foreign = None if newest is None or await self._source.has(newest) else newest
+        return self.foreign is None
+
+    def resume(self) -> None:
+        """Continue at once, after a snapshot of this log has become the archive's newest state."""
+        self.foreign = None
+        self.core.restart()
+        self._wake.set()
 
     async def run(self) -> None:
         """Uploads what is due, for ever. Whatever the store raises becomes the state's problem; ends by being
@@ -106,13 +132,13 @@ class Uploader:
     async def flush(self, place: Bookmark, seconds: float) -> None:
         """Returns once everything up to the confirmed entry `place` is held; `run` does the work.
 
-        Raises `Unreachable` with the state's problem after `seconds`.
+        Raises `Unreachable` with the state's problem after `seconds`, or at once if the archive has another history.
         """
         end = self._ground.now() + seconds
         while not self.core.covers(place):
             left = end - self._ground.now()
-            if left <= 0:
-                problem = self.core.state(end).problem or "uploads are not done yet"
+            if left <= 0 or self.foreign is not None:
+                problem = self.state().problem or "uploads are not done yet"
                 raise Unreachable(f"cold storage {self._archive.store.address}", problem)
             self.core.hurry(place)
             self._wake.set()
@@ -135,27 +161,30 @@ class Uploader:
     async def _attempt(self, todo: Look | Cut) -> str:
         """What went wrong, "" if nothing did."""
         try:
-            await (self._look() if isinstance(todo, Look) else self._cut(todo))
+            if isinstance(todo, Look) or await self._ground.work(partial(self._has_others, todo.after)):
+                held = await self._ground.work(self._archive.held)
+                if not await self.may_change(held):
+                    return self.state().problem
+                if isinstance(todo, Look):
+                    await self._look(held)
+                    return ""
+            await self._cut(todo)
         except Error as error:
             return str(error)
         return ""
 
-    async def _look(self) -> None:
-        held, end = await self._ground.work(self._find)
-        if not self._source.has(held):
-            if self._source.newest().epoch > held.epoch:
-                self.gap.set()
-            reason = (
-                "this log never had it, for an older state of the followers was put back; nothing is removed "
-                "meanwhile, and from the next start on uploads begin anew with what the database is then"
-            )
-            raise Corrupt("what cold storage holds", str(held), reason)
+    def _has_others(self, end: Bookmark) -> bool:
+        """Return whether another uploader has added a segment that reaches as far as this one's last."""
+        reach = (end.epoch, end.sequence, True)
+        return any(name.reach >= reach and name.last != end for name, _ in self._archive.segments(end))
+
+    async def _look(self, found: Held | None) -> None:
+        held, end = await self._ground.work(partial(self._find, found))
         self.core.found(held, end, self._source.waiting_bytes(held), self._ground.now())
         self._on_held(held)
 
-    def _find(self) -> tuple[Bookmark, Bookmark]:
+    def _find(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
         """The last whole entry that is held, and where the log that is held ends: inside a large one perhaps."""
-        held = self._archive.held()
         if held is not None:
             self._last_us = held.last_us
             if held.chain.steps:  # who wrote that may have ended before it was durable

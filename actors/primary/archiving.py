@@ -16,9 +16,9 @@ from itertools import count
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.cold import timeline
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
@@ -41,7 +41,6 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
-    BookmarkError,
     Corrupt,
     Error,
     NotAllowed,
@@ -217,6 +216,27 @@ class Archiving:
         finally:
             await self._reading.work(partial(shutil.rmtree, folder, ignore_errors=True))
 
+    async def foreign_entry(self) -> Bookmark | None:
+        """Return the archive's newest entry if it belongs to another history, as after cloning a disk."""
+        uploader, archive = await self._opened(), await self._archive()
+        await uploader.may_change(await self._reading.work(archive.held))
+        return uploader.foreign
+
+    async def restart_from(self, take: Callable[[], Awaitable[Taken]]) -> None:
+        """Continue the archive from a snapshot of the live database. Nothing is deleted.
+
+        Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
+        """
+        uploader, folder = await self._opened(), self._folder()
+        try:
+            taken = await take()
+            await threads.run(_clone, taken.snapshot, folder / "live")
+            write = partial(self._write_snapshot, folder / "live", taken.bookmark, self._source.epochs())
+            await self._reading.work(write)
+        finally:
+            await _remove(folder)
+        uploader.resume()
+
     async def _archive(self) -> Archive:
         """One of its own: an archive is for one thread at a time."""
         await self._opened()
@@ -237,7 +257,7 @@ class Archiving:
         """Uploads, takes snapshots and sweeps, for ever; ends by being cancelled. take: what the database is now."""
         try:
             await self._keeping.work(self._clean)
-            archive = await self._persist(self._uploading, self._open)
+            archive = await self._persist(partial(self._uploading.work, self._open))
             self._uploader = Uploader(archive, self._source, self._uploading, self._held)
             self._problem = ""
             self._ready.set()
@@ -251,15 +271,15 @@ class Archiving:
             for ground in (self._uploading, self._keeping, self._reading, self._long):
                 ground.close()
 
-    async def _persist(self, ground: _Ground, job: Callable[[], T]) -> T:
+    async def _persist(self, job: Callable[[], Awaitable[T]]) -> T:
         """What `job` returns, however often that has to be tried."""
         backoff = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS)
         for tries in count():
             try:
-                return await ground.work(job)
+                return await job()
             except Error as error:
                 self._problem = str(error)
-            await asyncio.sleep(backoff.delay(tries, ground.jitter()))
+            await asyncio.sleep(backoff.delay(tries, machine.here.random()))
         raise AssertionError("it counts for ever")
 
     def _clean(self) -> None:
@@ -306,30 +326,19 @@ class Archiving:
         while True:
             await uploader.gap.wait()
             try:
-                taken = await take()
-                await self._reading.work(partial(self._begin_anew, taken))
+                if await self.foreign_entry() is None:
+                    await self.restart_from(take)
                 tries, self._unreadable = 0, None
             except Error:  # the next attempt to upload fails as well, and says why
                 await asyncio.sleep(backoff.delay(tries, self._reading.jitter()))
                 tries += 1
             uploader.gap.clear()
 
-    def _begin_anew(self, taken: Taken) -> None:
-        folder, epochs = self._folder(), self._source.epochs()
-        path = folder / "live"
-        try:
-            with full_as_error(folder):
-                folder.mkdir()
-            taken.snapshot.clone(path)
-            pages = path.stat().st_size // PAGE_SIZE
-            state = State(self._database_id, taken.bookmark, self._clock_us(), pages, epochs=epochs)
-            with FilePages(path, state) as source:
-                write_snapshot(
-                    self._open().store, source, None, Run(self._reading.nonce(), self._reading.now)
-                )
-        finally:
-            taken.snapshot.close()
-            shutil.rmtree(folder, ignore_errors=True)
+    def _write_snapshot(self, path: Path, place: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
+        pages = path.stat().st_size // PAGE_SIZE
+        state = State(self._database_id, place, self._clock_us(), pages, epochs=epochs)
+        with FilePages(path, state) as source:
+            write_snapshot(self._open().store, source, None, Run(self._reading.nonce(), self._reading.now))
 
     async def _keep(self, uploader: Uploader) -> None:
         while True:
@@ -338,17 +347,24 @@ class Archiving:
                     await self._advanced.wait()
             self._advanced.clear()
             before, self._lost = self._lost, ""
-            self._problem = await self._persist(self._keeping, self._look_after)
+            self._problem = await self._persist(partial(self._maintain, uploader))
             if self._lost:
                 self._advanced.set()
                 if self._lost == before:  # else the uploader may be about to put it right
                     uploader.gap.set()
             await asyncio.sleep(limits.COLD_KEEP_SECONDS)
 
-    def _look_after(self) -> str:
+    async def _maintain(self, uploader: Uploader) -> str:
+        archive = await self._keeping.work(self._open)
+        held = await self._keeping.work(archive.held)
+        if not await uploader.may_change(held):
+            self._advanced.set()  # check again soon; the uploader reports the problem
+            return ""
+        return await self._keeping.work(partial(self._look_after, archive, held))
+
+    def _look_after(self, archive: Archive, held: Held | None) -> str:
         """Snapshot and sweep, if they are due; what is wrong with the archive, in words."""
-        archive = self._open()
-        problems = self._snapshot_if_due(archive)
+        problems = self._snapshot_if_due(archive, held)
         if boottime() - self._swept_at < limits.COLD_SWEEP_SECONDS:
             return problems
         retention = Retention(archive, wall, self._retention_seconds, self._checked)
@@ -358,9 +374,8 @@ class Archiving:
         self._damaged = tuple(one for one in swept.damaged if not is_manifest(one))
         return problems or swept.problem
 
-    def _snapshot_if_due(self, archive: Archive) -> str:
+    def _snapshot_if_due(self, archive: Archive, held: Held | None) -> str:
         """A snapshot is made of what is held already, so the writer has no part in it."""
-        held = archive.held()
         if held is None:
             had = self._uploader is not None and self._uploader.core.held is not None
             self._lost = "its snapshots are gone" if had else ""
@@ -386,6 +401,17 @@ class Archiving:
             finally:
                 shutil.rmtree(folder, ignore_errors=True)
         return "; ".join(held.problems)
+
+
+def _clone(snapshot: Snapshot, path: Path) -> None:
+    with contextlib.closing(snapshot):
+        with full_as_error(path.parent):
+            path.parent.mkdir()
+        snapshot.clone(path)
+
+
+async def _remove(folder: Path) -> None:
+    await threads.run(partial(shutil.rmtree, folder, ignore_errors=True))
 
 
 class ConfirmedLog:
@@ -434,15 +460,17 @@ class ConfirmedLog:
         assert history is not None, "a leader has opened this"
         return history.epochs
 
-    def has(self, place: Bookmark) -> bool:
+    async def has(self, place: Bookmark) -> bool:
         """Whether this is a place of the log, as far as that can still be told."""
         history = self._relay.core.history
         assert history is not None, "a leader has opened this"
-        try:
-            history.check(place)
-        except BookmarkError:
+        if not history.contains(place):
             return False
-        return True
+        if history.remembers(place):
+            return True
+        # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
+        found = await self._relay.read(place)
+        return isinstance(found, m.Pieces) or not found.base.sequence <= place.sequence <= found.tail.sequence
 
     def waiting_bytes(self, after: Bookmark) -> int:
         """1 if anything behind `after` is confirmed, else 0: how much it is nobody has counted."""

@@ -234,7 +234,10 @@ class Relay:
 
     def follow(self, connection: Connection, message: m.Follow) -> None:
         """A replica asks for the stream over this connection; raises `NotPrimary`."""
-        peer = message.replica
+        peer, leader = message.replica, self.core.leader
+        if leader and message.confirmed.epoch > leader.epoch and leader.may_answer(boottime()):
+            # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
+            connection.post(m.Diverged(self.core.database, message.confirmed.epoch), lambda reply: None)
         self._drop_replica(peer)
         self._replicas[peer] = connection
         try:

@@ -234,7 +234,7 @@ class Confirmed:
         pieces = self.log.pieces(0, self.count)
         return describe_all(self.log.start, pieces)[-1].place if pieces else self.log.start
 
-    def has(self, place: Bookmark) -> bool:
+    async def has(self, place: Bookmark) -> bool:
         return place.digest in self._places()[0]
 
     def _places(self) -> tuple[dict[bytes, int], list[bytes]]:
@@ -330,9 +330,7 @@ def test_what_is_there_of_another_history_is_not_taken_for_what_this_one_has(
             other.grow(20, 1000)
             again = World(other, world.store)
             again.confirm(len(other.entries))
-            await again.wait(
-                lambda: "an older state of the followers was put back" in again.uploader.state().problem
-            )
+            await again.wait(lambda: "restored from a snapshot" in again.uploader.state().problem)
             await again.stop()
             assert again.held == []
             assert not again.uploader.core.covers(other.place(3))
@@ -415,6 +413,7 @@ def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_held(log: Lo
         await world.uploader.flush(log.place(3), 100)
         await world.stop()
         following, puts = World(log, world.store), list[str]()
+        following.confirm(3)
 
         def fail(operation: str, name: str) -> Error | None:
             puts.extend([name] * (operation == "put"))
