@@ -62,6 +62,7 @@ class _Ground:
 
     def __init__(self, threads: int = 1) -> None:
         self._threads = ThreadPoolExecutor(threads, "cold-storage")
+        self._is_closed = False
 
     def now(self) -> float:
         """Seconds, also of a suspended machine."""
@@ -76,12 +77,27 @@ class _Ground:
         return token_hex(8)
 
     async def work(self, job: Callable[[], T]) -> T:
-        """Runs `job` in a thread."""
-        return await asyncio.get_running_loop().run_in_executor(self._threads, job)
+        """Run `job` in a thread. Raise `Unreachable` if `close` is called before it starts.
+
+        A store can hang, so a cancelled caller does not wait for the thread. The job must therefore borrow no
+        descriptor or connection, and use only scratch folders within the primary's directory.
+        """
+
+        def checked() -> T:
+            self._check_open()
+            return job()
+
+        self._check_open()
+        return await asyncio.get_running_loop().run_in_executor(self._threads, checked)
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise Unreachable("cold storage", "the primary has stopped")
 
     def close(self) -> None:
         """What has not begun does not begin; whoever runs is not waited for."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._is_closed = True
+        self._threads.shutdown(wait=False)
 
 
 class ConfirmedSource(Source, Protocol):
@@ -210,11 +226,11 @@ class Archiving:
         """
         folder = self._folder()
         try:
-            live = await asyncio.to_thread(copied, snapshot, folder)
+            live = await threads.run(copied, snapshot, folder)
             await self.flush(goal)
             return await self._long.work(partial(verify, await self._archive(), goal, live))
         finally:
-            await self._reading.work(partial(shutil.rmtree, folder, ignore_errors=True))
+            await _remove(folder)
 
     async def foreign_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it belongs to another history, as after cloning a disk."""
@@ -256,7 +272,7 @@ class Archiving:
     async def run(self, take: Callable[[], Awaitable[Taken]]) -> None:
         """Uploads, takes snapshots and sweeps, for ever; ends by being cancelled. take: what the database is now."""
         try:
-            await self._keeping.work(self._clean)
+            await threads.run(self._clean)
             archive = await self._persist(partial(self._uploading.work, self._open))
             self._uploader = Uploader(archive, self._source, self._uploading, self._held)
             self._problem = ""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import PrimaryCore
@@ -188,7 +188,7 @@ class Drill:
 
     async def _keep(self, note: _Note) -> None:
         self._last = note
-        await asyncio.to_thread(_write, self._path, note)
+        await threads.run(_write, self._path, note)
 
     def _pause(self) -> float:
         if self._failures:

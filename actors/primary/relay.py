@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Protocol, cast
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
@@ -91,7 +91,8 @@ class Outbox:
             source = made.source
             if isinstance(source, Span):
                 try:
-                    source = await asyncio.get_running_loop().run_in_executor(_readers, source.load)
+                    loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
+                    source = await threads.join(loading)  # it borrows the WAL's descriptor
                     if describe(before, source).place != made.place:
                         return None
                 except Corrupt:

@@ -389,3 +389,14 @@ def test_what_a_process_was_comparing_when_it_was_killed_is_removed(tmp_path: Pa
         await until(is_gone)
 
     run(tmp_path, case)
+
+
+def test_request_to_a_stopped_archiver_raises_unreachable(tmp_path):
+    async def case(system, primary):
+        await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
+        await primary.flush()
+        await primary.stop()
+        with pytest.raises(Unreachable, match="the primary has stopped"):
+            await primary.archiving.span()
+
+    run(tmp_path, case)
