@@ -78,6 +78,7 @@ head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
+    export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled;
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop

@@ -1,6 +1,7 @@
 # The commands of this project. `just` lists them.
 
 export RAY_USAGE_STATS_ENABLED := "0"
+export RAY_USAGE_STATS_REPORT_URL := "disabled"
 
 _list:
     @just --list

@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, settings
 
 # Ray reads this when it is imported.
 os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+os.environ["RAY_USAGE_STATS_REPORT_URL"] = "disabled"
 
 # A deadline per example measures the machine's other work; pytest's time limit bounds a test that hangs.
 settings.register_profile("here", deadline=None, suppress_health_check=[HealthCheck.too_slow])

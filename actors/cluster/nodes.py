@@ -23,6 +23,7 @@ from ray.exceptions import RayError, RayTaskError
 from ray.experimental import internal_kv as _kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
@@ -307,7 +308,7 @@ def disconnect() -> None:
 
 def address() -> str:
     """Where others can join the cluster that this process is connected to."""
-    return str(ray.get_runtime_context().gcs_address)
+    return ray_node.joinable(str(ray.get_runtime_context().gcs_address))
 
 
 def own_region_label() -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raylite.actors.cluster import handles, nodes, ray_actors, recovery, survey
+from raylite.actors.cluster import handles, nodes, ray_actors, ray_node, recovery, survey
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
@@ -33,6 +33,7 @@ OBJECT_STORE_BYTES = 80_000_000
 COLD_OFF = "off"
 NODE_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_USAGE_STATS_REPORT_URL": "disabled",
     # Ray runs workers at niceness 15; a database that gives way to every other process has no latency to speak of.
     "RAY_worker_niceness": "0",
     # Otherwise a node that is to end first waits for its actors to leave by themselves, which detached ones never do.
@@ -107,7 +108,21 @@ def start_ray(address: str) -> None:
     """A Ray node in this process ("local"), or a connection to the one at `address`; raises `Unreachable`."""
     for name, value in NODE_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
-    options: dict[str, Any] = {"object_store_memory": OBJECT_STORE_BYTES} if address == "local" else {}
+    if address == "local":
+        ip = ray_node.node_ip()
+        with ray_node.listening_on(ip), ray_node.without_usage_stats():
+            _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
+    else:
+        _connect(ray_node.joinable(address) if _is_loopback_only(address) else address, {})
+
+
+def _is_loopback_only(address: str) -> bool:
+    """Return whether Ray would miss the cluster at `address` by replacing loopback with the outward address."""
+    is_replaced = ray_node.joinable(address) != address
+    return is_replaced and is_listening(address) and not is_listening(ray_node.as_ray_resolves(address))
+
+
+def _connect(address: str, options: dict[str, Any]) -> None:
     try:
         nodes.connect(address, options)
     except Exception as error:  # Ray raises Exception itself when a node does not start in time

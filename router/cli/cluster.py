@@ -8,7 +8,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -18,7 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import nodes, system
+from raylite.actors.cluster import nodes, ray_node, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
 from raylite.policies import limits
@@ -220,22 +219,23 @@ def start_head(data_dir: Path) -> ClusterFile:
 
     It gets its own temporary directory, token and free ports, so that any other Ray cluster here is left alone.
     """
+    host = ray_node.node_ip()
     token = secrets.token_hex(32)
     temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX)
     ports = free_ports(4)
-    host = "127.0.0.1"
     command = [
-        sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block",
+        *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
         f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
     ]  # fmt: skip
     environment = NODE_ENVIRONMENT | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
+    environment |= ray_node.environment(host)
     with open(data_dir / "ray.log", "wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
-    address, dashboard = f"{host}:{ports[0]}", f"http://{host}:{ports[1]}"
+    address, dashboard = ray_node.joinable(f"{host}:{ports[0]}"), f"http://{ray_node.LOOPBACK}:{ports[1]}"
     cluster = ClusterFile(address, token, (process.pid,), temp_dir, dashboard=dashboard)
     with ExitStack() as undo:
         undo.callback(stop_head, cluster)

@@ -17,7 +17,7 @@ import pytest
 from ray.cluster_utils import Cluster as RayNodes
 
 import raylite
-from raylite.actors.cluster import nodes, ray_actors
+from raylite.actors.cluster import nodes, ray_actors, ray_node
 from raylite.actors.cluster.nodes import REGION_LABEL
 from raylite.router.cli.cluster import descendants
 
@@ -38,8 +38,9 @@ class SeveralNodes:
         self._environment.setenv("RAY_worker_niceness", "0")
         nodes.reread_token()
         self._ray: Any = RayNodes()
-        for name in order:
-            self.add(name)
+        with ray_node.without_usage_stats():
+            for name in order:
+                self.add(name)
         self._ray.wait_for_nodes()
         raylite.init(self._ray.address, data_dir=self.disk(order[0]))
 

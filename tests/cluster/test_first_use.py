@@ -13,12 +13,13 @@ import sys
 
 import ray
 import raylite
-from raylite.actors.cluster import nodes
+from raylite.actors.cluster import nodes, ray_node
 from raylite.policies.errors import Corrupt
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy as Within
 
-ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
+with ray_node.listening_on(ray_node.LOOPBACK), ray_node.without_usage_stats():
+    ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 group = placement_group([{"CPU": 4}])
 here = Within(group, placement_group_capture_child_tasks=True)
 
@@ -60,6 +61,7 @@ import sys
 
 import ray
 import raylite
+from raylite.actors.cluster import ray_node
 
 
 def add(number):
@@ -71,11 +73,13 @@ def add(number):
 
 with raylite.local(sys.argv[1]):
     add(1)
-ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
+with ray_node.listening_on(ray_node.LOOPBACK), ray_node.without_usage_stats():
+    ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 raylite.init(data_dir=sys.argv[1])
 add(2)
 ray.shutdown()
-ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
+with ray_node.listening_on(ray_node.LOOPBACK), ray_node.without_usage_stats():
+    ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 raylite.init(data_dir=sys.argv[1])  # another cluster: that of before is left by itself
 add(3)
 raylite.shutdown()

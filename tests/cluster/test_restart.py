@@ -24,7 +24,7 @@ ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")
 """What every node has a copy of, beside the disk of its follower, and what tells this test how to end a cluster."""
 DISKS = ("followers/0", "followers/2", "followers/4")
-RAY_PROCESSES = ("gcs_server", "raylet", "ray.scripts")
+RAY_PROCESSES = ("gcs_server", "raylet", "ray_node")
 
 
 def raylite(directory: Path, *arguments: str) -> object:
@@ -159,12 +159,13 @@ def test_a_first_start_that_is_cut_before_the_catalogue_has_a_log_is_finished_by
 ELSEWHERE = """
 import contextlib, sys
 import ray, raylite
-from raylite.actors.cluster import system
+from raylite.actors.cluster import ray_node, system
 
 def interrupted(*_):
     raise KeyboardInterrupt
 
-ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
+with ray_node.listening_on(ray_node.LOOPBACK), ray_node.without_usage_stats():
+    ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 found, system._found_registry = system._found_registry, interrupted
 with contextlib.suppress(KeyboardInterrupt):
     raylite.init(data_dir=f"{sys.argv[1]}/wrong")

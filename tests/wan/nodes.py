@@ -14,6 +14,7 @@ from typing import Any
 from tests.wan.network import Network
 
 from raylite.actors.cluster.nodes import REGION_LABEL
+from raylite.actors.cluster.ray_node import RAY_COMMAND
 
 PORT = 6379
 
@@ -55,6 +56,6 @@ class Nodes:
         return json.loads(self.run(self.head, command))
 
     def _start(self, region: str, *arguments: str) -> None:
-        command = [sys.executable, "-m", "ray.scripts.scripts", "start", *arguments, "--num-cpus=2"]
+        command = [*RAY_COMMAND, "start", *arguments, "--num-cpus=2"]
         command += [f"--node-ip-address={self.network.addresses[region]}", "--object-store-memory=80000000"]
         self.run(region, [*command, f"--labels={REGION_LABEL}={region}"])

@@ -49,6 +49,7 @@ class Machines:
             (disk / "root" / ".bashrc").write_text("# of this machine\n")
             (disk / "sshd").write_text(
                 f"HostKey {disk}/host_key\nAuthorizedKeysFile {disk}/key.pub\nStrictModes no\nPidFile none\n"
+                "SetEnv RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled\n"
             )
             (disk / "root" / ".config" / "pip" / "pip.conf").write_text(
                 f"[global]\nno-index = true\nfind-links = {wheels}\n"

@@ -1,0 +1,26 @@
+"""Run Ray's dashboard without its usage statistics task: `python ray_dashboard.py DASHBOARD_SCRIPT ARGUMENTS`.
+
+Even with statistics disabled, that task asks three cloud metadata services where it runs, and after
+`ray start` it posts one report. Ray has no setting that skips it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import runpy
+import sys
+
+
+async def _skip(_module: object) -> None:
+    """Replace the task. The module stays loaded, because the dashboard's page uses its routes."""
+
+
+def main() -> None:
+    """Run the script that the first argument names."""
+    importlib.import_module("ray.dashboard.modules.usage_stats.usage_stats_head").UsageStatsHead.run = _skip
+    del sys.argv[0]
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()

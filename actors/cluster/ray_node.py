@@ -1,0 +1,121 @@
+"""Keep the Ray nodes that raylite starts local: loopback addresses, and no usage statistics."""
+
+from __future__ import annotations
+
+import importlib
+import ipaddress
+import os
+import socket
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from ray._private import ray_constants as _constants
+from ray._private import services as _services
+
+from raylite.policies.errors import ParameterError
+
+constants: Any = _constants
+services: Any = _services
+
+LOOPBACK = "127.0.0.1"
+NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
+_MULTI_NODE_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
+_LOOPBACK_ALIAS = "Localhost"
+RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
+"""The `ray` command, with `without_usage_stats` applied."""
+
+
+def node_ip() -> str:
+    """Return the address that a new node listens on: `RAYLITE_NODE_IP`, by default loopback.
+
+    Raises:
+        ParameterError: The variable does not hold an IPv4 address of this machine.
+    """
+    given = os.environ.get(NODE_IP_VARIABLE) or LOOPBACK
+    if not _is_own_address(given):
+        raise ParameterError(
+            f"{NODE_IP_VARIABLE}={given} is not an IPv4 address of this machine. "
+            "Set it to the address at which other machines reach this one, or unset it to listen on loopback"
+        )
+    return given
+
+
+def _is_own_address(text: str) -> bool:
+    try:
+        address = ipaddress.IPv4Address(text)
+        with socket.socket() as probe:
+            probe.bind((text, 0))
+    except (ValueError, OSError):
+        return False
+    return not (address.is_unspecified or address.is_multicast)
+
+
+def environment(ip: str) -> dict[str, str]:
+    """Return the variables that a node needs to listen on `ip`. Without them Ray replaces loopback."""
+    return {_MULTI_NODE_VARIABLE: "0" if ip == LOOPBACK else "1"}
+
+
+@contextmanager
+def listening_on(ip: str) -> Generator[None]:
+    """Let a node that this process starts inside the block listen on `ip`.
+
+    The setting is undone afterwards, because the process may join a multi-node cluster later.
+    """
+    variable, constant = os.environ.get(_MULTI_NODE_VARIABLE), constants.ENABLE_RAY_CLUSTER
+    os.environ.update(environment(ip))
+    constants.ENABLE_RAY_CLUSTER = ip != LOOPBACK  # Ray read the variable when it was imported
+    try:
+        yield
+    finally:
+        constants.ENABLE_RAY_CLUSTER = constant
+        if variable is None:
+            del os.environ[_MULTI_NODE_VARIABLE]
+        else:
+            os.environ[_MULTI_NODE_VARIABLE] = variable
+
+
+def joinable(address: str) -> str:
+    """Spell a loopback "host:port" so that any Ray driver can join it. Return other addresses unchanged.
+
+    Ray replaces exactly "127.0.0.1" and "localhost" with the machine's outward address, where a loopback
+    node does not listen. It leaves "Localhost" alone, and resolvers ignore case.
+    """
+    host, _, port = address.rpartition(":")
+    return f"{_LOOPBACK_ALIAS}:{port}" if host in (LOOPBACK, "localhost") else address
+
+
+def as_ray_resolves(address: str) -> str:
+    """Return the "host:port" that Ray connects to when it is given `address`."""
+    return str(services.canonicalize_bootstrap_address(address))
+
+
+@contextmanager
+def without_usage_stats() -> Generator[None]:
+    """Run the dashboard of a head node that this process starts inside the block through `ray_dashboard.py`.
+
+    Ray starts that process even with `include_dashboard=False`.
+    """
+    start = services.start_ray_process
+
+    def start_process(command: list[str], process_type: str, *args: object, **options: object) -> object:
+        if process_type == constants.PROCESS_TYPE_DASHBOARD:
+            script = next(index for index, part in enumerate(command) if part.endswith("dashboard.py"))
+            launcher = str(Path(__file__).with_name("ray_dashboard.py"))
+            # -P keeps the launcher's folder off sys.path, where its modules could shadow others.
+            command = [command[0], "-P", *command[1:script], launcher, *command[script:]]
+        return start(command, process_type, *args, **options)
+
+    services.start_ray_process = start_process
+    try:
+        yield
+    finally:
+        services.start_ray_process = start
+
+
+def main() -> None:
+    """Run Ray's command line."""
+    with without_usage_stats():
+        importlib.import_module("ray.scripts.scripts").main()
