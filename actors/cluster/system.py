@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raylite.actors.cluster import handles, nodes, ray_actors, ray_node, recovery, survey
+from raylite.actors.cluster import handles, nodes, processes, ray_actors, ray_node, recovery, survey
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
@@ -61,6 +61,20 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Whether it can be joined."""
         return not self.starting and is_listening(self.address)
 
+    def live_processes(self) -> list[int]:
+        """Return the ids of the recorded processes that still run, and of Ray's daemons in their sessions."""
+        started = (one for one in processes.running() if one.pid in self.pids or one.session in self.pids)
+        return [one.pid for one in started if processes.uses(one.pid, self.temp_dir)]
+
+    def check_stopped(self, path: Path) -> None:
+        """Raise `Unreachable` if this cluster, which could not be joined, still has processes."""
+        if self.live_processes():
+            raise Unreachable(
+                f"the system of {path}",
+                f"processes of `raylite up` are running, but could not be joined at {self.address}. "
+                "Stop them with `raylite down` first",
+            )
+
     def __repr__(self) -> str:
         return f"<cluster at {self.address}>"  # without its token
 
@@ -87,9 +101,11 @@ def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
     temporary.rename(path / "cluster.json")
 
 
-def forget_cluster_file(path: Path) -> None:
-    """The recorded cluster is gone."""
-    (path / "cluster.json").unlink(missing_ok=True)
+def forget_cluster_file(path: Path, stopped: ClusterFile) -> None:
+    """Remove the record of a stopped cluster, unless the file describes another cluster by now."""
+    recorded = read_cluster_file(path)
+    if recorded is not None and (recorded.address, recorded.pids) == (stopped.address, stopped.pids):
+        (path / "cluster.json").unlink(missing_ok=True)
 
 
 def is_listening(address: str) -> bool:

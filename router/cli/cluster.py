@@ -17,11 +17,11 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import nodes, ray_node, system
+from raylite.actors.cluster import nodes, processes, ray_node, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, Unreachable
+from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, Recovery
 from raylite.policies.regions import DEFAULT, Regions, parse
 from raylite.policies.system import checked_hibernation, checked_retention
@@ -139,7 +139,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
     with steps("Stopping raylite") as step:
         step("a Ray head node and all that it started")
         ended = stop_head(recorded) if recorded.pids else []
-    system.forget_cluster_file(path)
+    system.forget_cluster_file(path, recorded)
     return {"data": str(path), "ended": ended}
 
 
@@ -156,20 +156,19 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
     Returns where others can join it, and what `start` does. A cluster that was started here ends after an error, or
     when the next start finds what is left of it.
     """
-    recorded, existing = system.read_cluster_file(path), os.environ.get("RAY_ADDRESS")
+    existing = os.environ.get("RAY_ADDRESS")
     names, places = parse(regions.split(",") if regions else DEFAULT)
     with steps(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
-            if recorded is not None and recorded.starting:
-                stop_head(recorded)
+            _stop_left_over(path)
             if existing is not None:
                 step(f"joining {existing}")
                 return ClusterFile(existing, "", ())
             step("a Ray head node")
-            undo.callback(system.forget_cluster_file, path)
+            DataDirectory(path).await_journals()  # a cluster that holds them keeps its cluster.json
             found = start_head(path)
-            undo.callback(stop_head, found)
+            undo.callback(_stop_and_forget, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
 
@@ -182,9 +181,23 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
 
         done = _within(path, enter, work)
         undo.pop_all()
-    if recorded is not None:  # of a cluster that died, and could not tidy up after itself
-        remove_left_over(recorded.temp_dir)
     return done
+
+
+def _stop_left_over(path: Path) -> None:
+    """Stop what remains of an interrupted start or of a head node that died. Refuse if the head node runs."""
+    recorded = system.read_cluster_file(path)
+    if recorded is None:
+        return
+    if not recorded.starting and set(recorded.pids).intersection(recorded.live_processes()):
+        recorded.check_stopped(path)
+    stop_head(recorded)
+
+
+def _stop_and_forget(path: Path, cluster: ClusterFile) -> list[int]:
+    ended = stop_head(cluster)
+    system.forget_cluster_file(path, cluster)
+    return ended
 
 
 def _within(
@@ -249,14 +262,19 @@ def stop_head(cluster: ClusterFile) -> list[int]:
 
     Their temporary directory goes with them, once nobody uses it.
     """
-    chosen = [pid for pid in cluster.pids if _is_ours(pid, cluster.temp_dir)]
+    chosen = cluster.live_processes()
     family = sorted({one for pid in chosen for one in (pid, *descendants(pid))})
-    for pid in chosen:
+    # A running `ray start` stops its children in order. Orphans need a signal each.
+    for pid in set(chosen).intersection(cluster.pids) or chosen:
         _signal(pid, signal.SIGTERM)
     if not wait_until_gone(family, STOP_SECONDS):
         for pid in family:
             _signal(pid, signal.SIGKILL)
-        wait_until_gone(family, STOP_SECONDS)
+        if not wait_until_gone(family, STOP_SECONDS):
+            left = ", ".join(str(pid) for pid in family if processes.find(pid))
+            raise Error(
+                f"Processes {left} did not exit after SIGKILL. Data is kept. Run `raylite down` again."
+            )
     remove_left_over(cluster.temp_dir, STOP_SECONDS)
     return family
 
@@ -266,7 +284,7 @@ def remove_left_over(temp_dir: str, seconds: float = 0.0) -> None:
     path = Path(temp_dir)
     if not path.name.startswith(TEMP_PREFIX):
         return
-    users = [pid for pid, _ in _processes() if _is_ours(pid, temp_dir)]
+    users = [one.pid for one in processes.running() if processes.uses(one.pid, temp_dir)]
     if not users or wait_until_gone(users, seconds):
         shutil.rmtree(path, ignore_errors=True)
 
@@ -282,32 +300,13 @@ def free_ports(count: int) -> list[int]:
 
 def descendants(pid: int) -> Iterator[int]:
     """The ids of the processes that this one started, and of those that they started."""
-    parents = dict(_processes())
+    parents = {one.pid: one.parent for one in processes.running()}
     for child, parent in parents.items():
         ancestor: int | None = parent
         while ancestor is not None and ancestor != pid:
             ancestor = parents.get(ancestor)
         if ancestor == pid:
             yield child
-
-
-def _processes() -> Iterator[tuple[int, int]]:
-    """(process id, its parent's) of all processes."""
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdecimal():
-            try:
-                fields = (folder / "stat").read_text().rpartition(")")[2].split()
-            except (FileNotFoundError, ProcessLookupError):
-                continue
-            yield int(folder.name), int(fields[1])
-
-
-def _is_ours(pid: int, temp_dir: str) -> bool:
-    """Whether this id is still the process that was started: its command line names the temporary directory."""
-    try:
-        return temp_dir.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
 
 
 def _wait_until_up(process: subprocess.Popen[bytes], host: str, port: int, log: Path) -> None:
@@ -326,18 +325,10 @@ def wait_until_gone(pids: list[int], seconds: float) -> bool:
     """Whether all these processes have ended within that time."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        if not any(_is_alive(pid) for pid in pids):
+        if not any(processes.find(pid) for pid in pids):
             return True
         time.sleep(POLL_SECONDS)  # they are no children of this process, which could be waited for
     return False
-
-
-def _is_alive(pid: int) -> bool:
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return state != "Z"
 
 
 def _signal(pid: int, number: signal.Signals) -> None:

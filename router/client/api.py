@@ -45,7 +45,7 @@ from raylite.router.client.sync import Database
 class _Process:
     """This process' membership in a system. owned: the data directory of an embedded one; joined_as: its id then;
     cluster: see `nodes.cluster_name`; local: one that runs in this very process; around: its actors, or Ray's;
-    temporary: the directory that goes with it.
+    temporary: the directory that goes with it; node: how to join the Ray node that this process started.
     """
 
     def __init__(self) -> None:
@@ -54,6 +54,7 @@ class _Process:
         self.lock = threading.RLock()
         self.settings: Settings | None = None
         self.owned: DataDirectory | None = None
+        self.node: system.ClusterFile | None = None
         self.started_ray = False
         self.local: LocalSystem | None = None
         self.around: RaySurroundings = RaySurroundings()
@@ -131,6 +132,8 @@ def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
                 _enter_ray(None, path)
                 _process.joined_as, _process.cluster = os.getpid(), nodes.cluster_name()
                 _process.settings = system.running_settings()
+            elif recorded is not None:
+                recorded.check_stopped(path)
             if _process.settings is None:
                 raise Unreachable(f"the system of {path}", "it is not running; start it with `raylite up`")
             undo.pop_all()
@@ -214,8 +217,10 @@ def shutdown() -> None:
         if _process.started_ray:
             system.leave()
             _process.started_ray = False
+        node, _process.node = _process.node, None
         if _process.owned is not None:
-            system.forget_cluster_file(_process.owned.path)
+            if node is not None:
+                system.forget_cluster_file(_process.owned.path, node)
             _process.owned.disown()
             _process.owned = None
 
@@ -355,6 +360,9 @@ def _enter_ray(address: str | None, path: Path) -> bool:
     _process.started_ray = True
     address = address or os.environ.get("RAY_ADDRESS")
     recorded = system.read_cluster_file(path)
+    if address == "local":
+        _start_node()
+        return False
     if address is not None:
         system.start_ray(address)
         return False
@@ -363,14 +371,16 @@ def _enter_ray(address: str | None, path: Path) -> bool:
         return False
     directory = DataDirectory(path)
     directory.own()
-    if recorded is not None and recorded.starting and system.is_listening(recorded.address):
-        directory.disown()
-        raise Unreachable(
-            str(path), "`raylite up` was killed, and left processes: end them with `raylite down`"
-        )
     _process.owned = directory
-    system.start_ray("local")
+    if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
+        recorded.check_stopped(path)
+    _start_node()
     return True
+
+
+def _start_node() -> None:
+    system.start_ray("local")
+    _process.node = system.ClusterFile(nodes.address(), nodes.cluster_token(), ())
 
 
 def _start(path: Path, start: Callable[[DataDirectory], Settings]) -> Settings:
@@ -380,6 +390,6 @@ def _start(path: Path, start: Callable[[DataDirectory], Settings]) -> Settings:
         with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
             return system.running_settings() or start(DataDirectory(path))
     settings = start(_process.owned)
-    address = nodes.address()
-    system.write_cluster_file(path, system.ClusterFile(address, nodes.cluster_token(), ()))
+    assert _process.node is not None, "the owner of a directory has started a node"
+    system.write_cluster_file(path, _process.node)
     return settings

@@ -23,6 +23,7 @@ from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import Node
 from raylite.router.cli import cluster
+from raylite.router.client import api
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "i") for number in range(5)))
 
@@ -171,3 +172,44 @@ def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(
 
 def _fail(_: Path) -> ClusterFile:
     raise Unreachable("a new one", "this is a test")
+
+
+@pytest.fixture
+def unreachable_head(tmp_path, monkeypatch):
+    """A recorded process and its child, which listen nowhere, as after a change of IP address."""
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr(cluster, "start_head", _fail)
+    monkeypatch.setattr(system, "start_ray", _fail)
+    temporary = str(tmp_path / f"{cluster.TEMP_PREFIX}head")
+    program = "import os, sys; os.fork() or print(os.getpid(), flush=True); sys.stdin.read()"
+    command = [sys.executable, "-c", program, temporary]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+    ) as head:
+        child = int(head.stdout.readline())
+        system.write_cluster_file(tmp_path, ClusterFile("nowhere", "", (head.pid,), temporary))
+        yield head, child
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda path: raylite.init(data_dir=path),
+        lambda path: cluster.up(path, "", "", 0.0, 0.0, wan=False),
+        lambda path: cluster.recover(path, "", "", "", wan=False),
+        api.join_running,
+    ],
+)
+def test_record_of_live_processes_is_kept(tmp_path, unreachable_head, start):
+    recorded = system.read_cluster_file(tmp_path)
+    with pytest.raises(Unreachable, match="Stop them with `raylite down`"):
+        start(tmp_path)
+    assert system.read_cluster_file(tmp_path) == recorded
+    assert len(recorded.live_processes()) == 2
+
+
+def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
+    head, child = unreachable_head
+    head.kill()
+    head.wait()
+    assert cluster.stop_head(system.read_cluster_file(tmp_path)) == [child]
