@@ -17,7 +17,7 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
-from raylite.actors.cluster import nodes
+from raylite.actors.cluster import compatibility, nodes
 from raylite.actors.cluster.ray_actors import actor as actor_of
 from raylite.actors.cluster.ray_actors import (
     asked,
@@ -29,6 +29,7 @@ from raylite.actors.cluster.ray_actors import (
     kill_named,
     named,
     off_node,
+    on_compatible_nodes,
     on_node,
     set_gauge,
 )
@@ -64,6 +65,7 @@ from raylite.policies.system import (
     primary_name,
     replica_name,  # fmt: skip
 )
+from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
@@ -76,7 +78,8 @@ async def call(actor: str, method: str, *arguments: object, seconds: float = lim
     try:
         async with asyncio.timeout(seconds):
             handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
-            reply = getattr(handle, method).remote(*arguments)
+            guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `_start_guarded`
+            reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
     except (ValueError, RayActorError) as error:
         raise Unreachable(actor, f"no such actor answers ({type(error).__name__})") from error
@@ -227,7 +230,7 @@ class RayCluster(Calls):
     async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
         """See `Cluster.start_primary`."""
         options = await asked(partial(in_region, strictly=strictly), config.region, self._settings, avoid)
-        actor = actor_of(Primary, primary_name(config.database), options)
+        actor = actor_of(Primary, primary_name(config.database), await asked(on_compatible_nodes, options))
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def start_replica(
@@ -237,7 +240,7 @@ class RayCluster(Calls):
         directory = self.directory(entry.database_id, f"replica-{region}")
         config = ReplicaConfig(entry.database_id, entry.name, region, directory)
         options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
-        actor = actor_of(Replica, replica_name(entry.name, region), options)
+        actor = actor_of(Replica, replica_name(entry.name, region), await asked(on_compatible_nodes, options))
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def wait_for(self, actor: str, seconds: float) -> None:
@@ -330,13 +333,19 @@ def start_registry(plan: RegistryPlan, avoid: str = "") -> Any:
     registry_id = plan.record.registry_id
     directory = cluster.directory(registry_id, "primary")
     config = PrimaryConfig(registry_id, REGISTRY_DATABASE, plan.members, plan.sites[0].region, directory)
-    actor = actor_of(Registry, REGISTRY, off_node(avoid))
-    return actor.remote(config, plan.settings, RaySurroundings(), cluster, plan.sites, plan.record.rebuilt)
+    arguments = config, plan.settings, RaySurroundings(), cluster, plan.sites, plan.record.rebuilt
+    return _start_guarded(Registry, REGISTRY, avoid, *arguments)
 
 
 def start_routing(avoid: str = "") -> Any:
     """The routing actor, as `start_registry`."""
-    return actor_of(Routing, ROUTING, off_node(avoid)).remote(RayStatuses())
+    return _start_guarded(Routing, ROUTING, avoid, RayStatuses())
+
+
+def _start_guarded(service: type, name: str, avoid: str, *arguments: object) -> Any:
+    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
+    actor = actor_of(compatibility.guarded(service), name, on_compatible_nodes(off_node(avoid)))
+    return actor.remote(service, compatibility.refusal_of_unversioned, *arguments)
 
 
 class RayStatuses(RaySurroundings):

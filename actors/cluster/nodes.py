@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from uuid import UUID
 
+import cloudpickle
 import msgspec
 import ray as _ray
 from ray import _raylet
@@ -23,13 +24,14 @@ from ray.exceptions import RayError, RayTaskError
 from ray.experimental import internal_kv as _kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import ray_node
+from raylite.actors.cluster import compatibility, ray_node
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
-from raylite.policies.errors import Error, Unreachable
+from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import NAMESPACE, Node, RegistryPlan, SystemRecord
+from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 state: Any = _state
@@ -41,6 +43,8 @@ NO_REGION = "local"
 """The region of nodes without a label."""
 _PLAN = b"registry-plan"
 _POLICY = b"routing-policy"
+_VERSION = b"version"
+_INCOMPATIBLE = b"incompatible-node:"
 
 _SAME = UUID(int=0)
 
@@ -67,10 +71,14 @@ def own_node() -> str:
 
 
 def holdings(
-    nodes: Sequence[Node], data_dir: str, failed: dict[str, str] | None = None
+    nodes: Sequence[Node],
+    data_dir: str,
+    failed: dict[str, str] | None = None,
+    *,
+    fatal: tuple[type[Error], ...] = (),
 ) -> dict[str, Holding]:
     """What each node's disk has, by the node's id; see `on_nodes` for those that are missing."""
-    return on_nodes(nodes, partial(_holding, data_dir), failed)
+    return on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
 
 
 def keep(
@@ -110,17 +118,22 @@ def _keep(data_dir: str, record: SystemRecord, members: Members | None, next_fol
 
 
 def on_nodes(
-    nodes: Sequence[Node], work: Callable[[], T], failed: dict[str, str] | None = None
+    nodes: Sequence[Node],
+    work: Callable[[], T],
+    failed: dict[str, str] | None = None,
+    *,
+    fatal: tuple[type[Error], ...] = (),
 ) -> dict[str, T]:
     """What `work` returns on each of these nodes.
 
     Nodes that do not answer in time are missing, and those where it fails: `failed` gets why, and without that the
-    `Error` is raised. Blocks: not for an event loop.
+    `Error` is raised. Errors of the `fatal` classes are always raised. A node with another version of raylite
+    fails with `UnsupportedVersion`, and does not run `work`. Blocks: not for an event loop.
     """
-    carry = _task(_call)
+    carry = _task(compatibility.checked_task())
     there = {
         carry.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
-            work
+            compatibility.VERSION, cloudpickle.dumps(work)
         ): node
         for node in nodes
     }
@@ -129,19 +142,32 @@ def on_nodes(
         ray.cancel(call, force=True)
     found: dict[str, T] = {}
     for call in done:
+        node = there[call].id
         try:
-            found[there[call].id] = ray.get(call)
-        except RayTaskError as error:
-            cause: object = error.cause
-            if failed is not None:
-                failed[there[call].id] = str(cause)
+            version, result = ray.get(call)
+            _check_node(node, version)
+            found[node] = result
+        except (RayTaskError, UnsupportedVersion) as error:
+            cause = _cause(error, node) if isinstance(error, RayTaskError) else error
+            if failed is not None and not isinstance(cause, fatal):
+                failed[node] = str(cause)
                 continue
             raise (
-                cause if isinstance(cause, Error) else Unreachable(f"node {there[call].id[:8]}", str(cause))
+                cause if isinstance(cause, Error) else Unreachable(f"node {node[:8]}", str(cause))
             ) from None
         except RayError:  # the node is gone
             continue
     return found
+
+
+def _cause(error: RayTaskError, node: str) -> object:
+    """Return what a task raised. A version error names a path, which all nodes share, so it gets the node's id."""
+    cause: object = error.cause
+    if isinstance(cause, UnsupportedVersion):
+        return UnsupportedVersion(
+            f"{cause.what} on node {node[:8]}", cause.found, cause.supported, cause.advice
+        )
+    return cause
 
 
 def _task(function: Callable[..., object], **options: Any) -> Any:
@@ -151,8 +177,9 @@ def _task(function: Callable[..., object], **options: Any) -> Any:
     return made
 
 
-def _call(work: Callable[[], T]) -> T:
-    return work()
+def _call(_work: object) -> None:
+    """Refuse a start by raylite 0.1.0, which calls this function by name to read and write a node's disk."""
+    raise compatibility.refusal_of_unversioned()
 
 
 def run_in_new_worker() -> bool:
@@ -199,6 +226,9 @@ def only_one(name: str, seconds: float) -> Generator[None]:
 
 def remember(plan: RegistryPlan) -> None:
     """Keeps the plan where Ray keeps its actors' names: whoever can start an actor can read it."""
+    kv._internal_kv_put(
+        _VERSION, compatibility.VERSION.encode(), overwrite=True, namespace=NAMESPACE.encode()
+    )
     kv._internal_kv_put(_PLAN, msgspec.msgpack.encode(plan), overwrite=True, namespace=NAMESPACE.encode())
 
 
@@ -210,9 +240,28 @@ def remember_members(members: Members) -> None:
 
 
 def recall() -> RegistryPlan | None:
-    """The plan that was kept last in this cluster."""
+    """The plan that was kept last in this cluster. Raises `UnsupportedVersion` if another version kept it."""
     found: bytes | None = kv._internal_kv_get(_PLAN, namespace=NAMESPACE.encode())
-    return msgspec.msgpack.decode(found, type=RegistryPlan) if found else None
+    if not found:
+        return None
+    version: bytes | None = kv._internal_kv_get(_VERSION, namespace=NAMESPACE.encode())
+    compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED)
+    return msgspec.msgpack.decode(found, type=RegistryPlan)
+
+
+def incompatible_nodes() -> list[str]:
+    """Return the ids of the nodes that had another version of raylite when they were last asked."""
+    keys: list[bytes] = kv._internal_kv_list(_INCOMPATIBLE, namespace=NAMESPACE.encode())
+    return sorted(key.removeprefix(_INCOMPATIBLE).decode() for key in keys)
+
+
+def _check_node(node: str, version: str) -> None:
+    """Record whether a node is compatible, and raise `UnsupportedVersion` if it is not."""
+    key = _INCOMPATIBLE + node.encode()
+    if version != compatibility.VERSION:
+        kv._internal_kv_put(key, version.encode(), overwrite=True, namespace=NAMESPACE.encode())
+        raise compatibility.node_mismatch(node, version)
+    kv._internal_kv_del(key, namespace=NAMESPACE.encode())
 
 
 def keep_policy(policy: bytes) -> None:
@@ -270,7 +319,7 @@ class Process:
         """See `Suspect.answers`."""
         try:
             async with asyncio.timeout(limits.REGISTRY_SECONDS):
-                await self._handle.status.remote()
+                await self._handle.status.remote(protocol=PROTOCOL)
         except (RayError, TimeoutError):
             return False
         return True

@@ -22,7 +22,7 @@ from ray.exceptions import GetTimeoutError, RayError
 from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster.nodes import NO_REGION, NODE_LABEL, REGION_LABEL, live_nodes
+from raylite.actors.cluster.nodes import NO_REGION, NODE_LABEL, REGION_LABEL, incompatible_nodes, live_nodes
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
@@ -202,6 +202,20 @@ def in_region(region: str, settings: Settings, avoid: str, *, strictly: bool) ->
         return _selected([here, {}])
     elsewhere = _other_than(avoid)
     return _selected([here | elsewhere, elsewhere if strictly else here, {}])
+
+
+def on_compatible_nodes(options: dict[str, Any]) -> dict[str, Any]:
+    """Narrow the options from `off_node` or `in_region` to nodes with this version of raylite. Blocks."""
+    excluded = incompatible_nodes()
+    if not excluded:
+        return options
+
+    def narrowed(selector: dict[str, str]) -> dict[str, str]:
+        avoided = [selector[NODE_LABEL].removeprefix("!")] if NODE_LABEL in selector else []
+        return selector | {NODE_LABEL: f"!in({','.join([*excluded, *avoided])})"}
+
+    choices = (options, *options.get("fallback_strategy", ()))
+    return _selected([narrowed(one.get("label_selector", {})) for one in choices])
 
 
 def _other_than(node: str) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import time
 from collections.abc import Mapping, Sequence
@@ -22,12 +23,13 @@ from raylite.actors.service import node_directory
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, Unreachable
+from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.placement import choose_followers
 from raylite.policies.quorum import Member, Members, majority
 from raylite.policies.rebuilt import Recovery
 from raylite.policies.regions import Regions
 from raylite.policies.system import REGISTRY, ROUTING, Node, RegistryPlan, Settings, Site, SystemRecord
+from raylite.policies.versions import PROTOCOL
 
 OBJECT_STORE_BYTES = 80_000_000
 COLD_OFF = "off"
@@ -142,6 +144,13 @@ def _connect(address: str, options: dict[str, Any]) -> None:
     try:
         nodes.connect(address, options)
     except Exception as error:  # Ray raises Exception itself when a node does not start in time
+        versions = re.findall(r"Ray: (\S+)\s+Python: (\S+)", str(error))
+        if len(versions) == 2:  # Ray reports a mismatch as a plain RuntimeError
+            theirs, ours = (f"Ray {ray} on Python {python}" for ray, python in versions)
+            advice = "Nothing was changed. Install the cluster's versions here, or restart it with these."
+            raise UnsupportedVersion(
+                f"The cluster at {address}", theirs, f"this process has {ours}", advice
+            ) from None
         raise Unreachable(
             f"the Ray cluster at {address}", (str(error) or repr(error)).splitlines()[0]
         ) from error
@@ -219,7 +228,7 @@ def start_system(
     nodes.remember(plan)
     registry = handles.start_registry(plan)
     _wait_until_open(registry, patience)
-    ray_actors.wait_for([routing.pid.remote()], "the routing actor")
+    ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
 
@@ -227,7 +236,7 @@ def _wait_until_open(registry: Any, patience: float) -> None:
     end = time.monotonic() + patience
     while True:
         try:
-            ray_actors.wait_for([registry.ready.remote()], "the registry")
+            ray_actors.wait_for([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:
             if time.monotonic() >= end:
                 raise
@@ -262,7 +271,9 @@ def recover_system(
 def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
     """What was rebuilt, and the ids of databases that cold storage has and the rebuilt catalogue does not name."""
     registry = ray_actors.find(REGISTRY)
-    found: list[Recovery] = ray_actors.wait_for([registry.recovered.remote()], "the registry")
+    found: list[Recovery] = ray_actors.wait_for(
+        [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
+    )
     return found[0], recovery.unnamed(settings.cold, found[0].known)
 
 
@@ -317,13 +328,13 @@ def disks_of(
     """The nodes that say what is on their disks, and what that is; with virtual regions, this node alone.
 
     Raises `Unreachable` if a disk fails or a node says nothing, and nothing is known of a system, or `all_of_them` are
-    needed.
+    needed. Raises `UnsupportedVersion` if any node has another version of raylite, or data of an unknown format.
     """
     own = directory.holding()
+    alive, failed = nodes.live_nodes(), dict[str, str]()
+    held = nodes.holdings(alive, str(directory.path), failed, fatal=(UnsupportedVersion,))
     if virtual:
         return [Node(nodes.own_node(), virtual[0])], {nodes.own_node(): own}
-    alive, failed = nodes.live_nodes(), dict[str, str]()
-    held = nodes.holdings(alive, str(directory.path), failed)
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
         failed[silent] = f"it has not said within {limits.NODE_SECONDS:g} s what is on its disk: try again"

@@ -27,10 +27,10 @@ from raylite.actors import machine
 from raylite.actors.machine import token_hex
 from raylite.actors.stream.codec import HELLO, PROOF, REFUSAL, WELCOME, Frame, Violation, append_frame
 from raylite.policies.errors import Error, Unauthorized, Unreachable
+from raylite.policies.versions import PROTOCOL
 
-VERSION: Final = 3
-_PROTOCOL: Final = int.from_bytes(b"raylite", "big")
-_NUMBER: Final = _PROTOCOL << 8 | VERSION
+_MAGIC: Final = int.from_bytes(b"raylite", "big")
+_NUMBER: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 
@@ -126,7 +126,7 @@ def _frame(kind: int, payload: bytes) -> bytes:
 
 def _version(frame: Frame) -> int:
     protocol, version = divmod(frame.number, 256)
-    if protocol != _PROTOCOL:
+    if protocol != _MAGIC:
         raise Violation("it does not speak raylite's protocol")
     return version
 
@@ -150,8 +150,8 @@ class Dialling:
         version = _version(frame)
         if frame.kind == REFUSAL:
             raise self._unreachable(bytes(frame.payload).decode(errors="replace"))
-        if version != VERSION:
-            raise self._unreachable(f"it speaks version {version}, this process speaks {VERSION}")
+        if version != PROTOCOL:
+            raise self._unreachable(f"it speaks protocol version {version}, this process speaks {PROTOCOL}")
         if frame.kind != WELCOME:
             raise Violation(f"a frame of kind {frame.kind} instead of a welcome")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
@@ -190,8 +190,8 @@ class Listening:
 
     def _answer(self, frame: Frame) -> bytes:
         version = _version(frame)
-        if version != VERSION:
-            raise _refusal(f"it speaks version {VERSION}, this process speaks {version}")
+        if version != PROTOCOL:
+            raise _refusal(f"it speaks protocol version {PROTOCOL}, this process speaks {version}")
         if frame.kind != HELLO:
             raise Violation(f"a frame of kind {frame.kind} instead of a hello")
         hello = bytes(frame.payload)

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import nodes, processes, ray_node, system
+from raylite.actors.cluster import data_format, nodes, processes, ray_node, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
 from raylite.policies import limits
@@ -69,8 +69,10 @@ def up(
     """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
     seconds, kept = checked_hibernation(hibernate), checked_retention(retention)
     path = system.data_directory(data_dir)
+    data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
+        _check_version(recorded)
         return _facts(path, recorded, started=False)
 
     def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> bool:
@@ -90,6 +92,15 @@ def up(
 
     _, is_new = _started(path, regions, "Starting raylite", start)
     return _facts(path, system.read_cluster_file(path), started=is_new)
+
+
+def _check_version(cluster: ClusterFile) -> None:
+    """Raise `UnsupportedVersion` if a running cluster has another version."""
+    try:
+        system.join(cluster)
+        system.running_settings()
+    finally:
+        system.leave()
 
 
 def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
@@ -113,6 +124,7 @@ def recover(data_dir: Path | None, regions: str, cold: str, discarded: str, *, w
         )
         return system.recovered(settings)
 
+    data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is None:
         address, (found, unnamed) = _started(path, regions, "Rebuilding raylite", start)

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle
 import msgspec
 
-from raylite.actors.cluster import handles, nodes, system
+from raylite.actors.cluster import data_format, handles, nodes, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.local import LocalSystem, surroundings
@@ -90,7 +90,8 @@ def init(
     any more, 0 for never; retention: days for which every state of a database can be restored, the same as before
     unless given, at first 30. These say how a system is started, not what one joins.
     Raises `Unreachable` or `Unauthorized`, `InvalidName` for regions, `ParameterError` for cold storage and numbers,
-    `NotAllowed` in a process that was forked from one that has been in a system.
+    `NotAllowed` in a process that was forked from one that has been in a system, `UnsupportedVersion` if the
+    cluster, a node or the stored data has a version that this release does not support.
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
@@ -104,7 +105,7 @@ def init(
         kept = checked_retention(retention)
         names, places = parse(regions if regions is not None else DEFAULT)
         undo.callback(shutdown)
-        embedded = _enter_ray(address, path)
+        embedded = _enter_ray(address, path, cold)
         _process.joined_as, _process.cluster = os.getpid(), nodes.cluster_name()
         virtual = names if embedded or regions is not None else ()
         start = partial(
@@ -116,7 +117,7 @@ def init(
             hibernate_seconds=seconds,
             retention_seconds=kept,
         )
-        _process.settings = system.running_settings() or _start(path, start)
+        _process.settings = system.running_settings() or _start(path, cold, start)
         undo.pop_all()
 
 
@@ -353,7 +354,7 @@ def settings() -> Settings:
     return _process.settings
 
 
-def _enter_ray(address: str | None, path: Path) -> bool:
+def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
     """Connects this process to Ray; whether that meant to start an embedded node."""
     if nodes.is_connected():
         return False
@@ -361,6 +362,7 @@ def _enter_ray(address: str | None, path: Path) -> bool:
     address = address or os.environ.get("RAY_ADDRESS")
     recorded = system.read_cluster_file(path)
     if address == "local":
+        data_format.check(path, system.absolute(cold))
         _start_node()
         return False
     if address is not None:
@@ -369,6 +371,7 @@ def _enter_ray(address: str | None, path: Path) -> bool:
     if recorded is not None and recorded.lives:
         system.join(recorded)
         return False
+    data_format.check(path, system.absolute(cold))
     directory = DataDirectory(path)
     directory.own()
     _process.owned = directory
@@ -383,8 +386,10 @@ def _start_node() -> None:
     _process.node = system.ClusterFile(nodes.address(), nodes.cluster_token(), ())
 
 
-def _start(path: Path, start: Callable[[DataDirectory], Settings]) -> Settings:
+def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:
     """Starts a system; of several processes of one Ray cluster the first does, and the others join what it started."""
+    if _process.node is None:  # otherwise it was checked before the node started
+        data_format.check(path, system.absolute(cold))
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if _process.owned is None:
         with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):

@@ -128,7 +128,7 @@ def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(
 ) -> None:
     """A first one might found a second system beside what lies on that disk."""
 
-    def holdings(_there: object, _path: object, failed: dict[str, str]) -> dict[str, Holding]:
+    def holdings(_there: object, _path: object, failed: dict[str, str], **_: object) -> dict[str, Holding]:
         failed |= failures
         return {"node-0": Holding()}
 

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from raylite.actors.stream.codec import PROOF, WELCOME, Frame, Frames, Violation
 from raylite.actors.stream.hello import (
-    VERSION,
     Dialling,
     Endpoint,
     Identity,
@@ -25,6 +24,7 @@ from raylite.actors.stream.hello import (
 )
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unauthorized, Unreachable
+from raylite.policies.versions import PROTOCOL
 
 KEY = derive_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY, "p1")
@@ -144,12 +144,12 @@ def with_version(data: bytes, version: int) -> bytes:
 def test_another_version_is_refused_by_either_side_with_words() -> None:
     dialling = Dialling(DIALLER, ENDPOINT)
     with pytest.raises(Refused) as refused:
-        Listening(LISTENER).take(frame(with_version(dialling.hello(), VERSION + 1)))
+        Listening(LISTENER).take(frame(with_version(dialling.hello(), PROTOCOL + 1)))
     with pytest.raises(Unreachable, match="version"):
         dialling.take(frame(refused.value.answer))
     welcome = answer(Listening(LISTENER), dialling.hello())
     with pytest.raises(Unreachable, match="version"):
-        dialling.take(frame(with_version(welcome, VERSION + 1)))
+        dialling.take(frame(with_version(welcome, PROTOCOL + 1)))
 
 
 def test_a_change_of_any_byte_of_the_hello_is_noticed() -> None:

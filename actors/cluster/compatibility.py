@@ -1,0 +1,97 @@
+"""Refuse clients, clusters and nodes of another raylite version.
+
+Ray calls carry pickled objects, so every process of a cluster must run the same release. The function and the class
+that are built here are also loaded by other releases. They are pickled by value, so they must not refer to any of
+raylite's classes or functions.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import pickle
+from collections.abc import Awaitable, Callable
+from functools import cache
+from typing import Any, Final
+
+from raylite.policies.errors import NotAllowed, UnsupportedVersion
+from raylite.policies.versions import PROTOCOL, RELEASE
+
+_FORMAT: Final = "raylite {} (protocol {})"
+VERSION: Final = _FORMAT.format(RELEASE, PROTOCOL)
+UNVERSIONED: Final = "raylite 0.1.0"
+"""The release that neither announces nor checks a version."""
+
+
+def check_cluster(found: str) -> None:
+    """Raise `UnsupportedVersion` unless the running system has this process's version."""
+    if found != VERSION:
+        raise UnsupportedVersion(
+            "The running cluster",
+            found,
+            f"this process has {VERSION}",
+            "Nothing was changed. Install the cluster's version here, or upgrade the cluster: run `raylite down`, "
+            "restart Ray if you started it yourself, and run `raylite up`.",
+        )
+
+
+def node_mismatch(node: str, found: str) -> UnsupportedVersion:
+    """Return the error for a node on which another version is installed."""
+    return UnsupportedVersion(
+        f"Node {node[:8]}",
+        found,
+        f"this system needs {VERSION}",
+        "Its data was left unchanged. Install the same version on every node, and restart Ray there.",
+    )
+
+
+@cache
+def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
+    """Return a task that gives its node's version and, if that is the expected one, the result of pickled work."""
+
+    def run(expected: str, work: bytes) -> tuple[str, object]:
+        importlib.import_module("raylite")
+        try:
+            versions = importlib.import_module("raylite.policies.versions")
+        except ModuleNotFoundError:
+            return UNVERSIONED, None
+        found = _FORMAT.format(versions.RELEASE, versions.PROTOCOL)
+        return found, pickle.loads(work)() if found == expected else None
+
+    return run
+
+
+def refusal_of_unversioned() -> NotAllowed:
+    """Return the error for a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
+    return NotAllowed(
+        f"Using a cluster of raylite {RELEASE} from {UNVERSIONED}",
+        f"Install raylite {RELEASE} for this program.",
+    )
+
+
+@cache
+def guarded(service: type) -> type:
+    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
+
+    A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.
+    The constructor takes `service`, a function that returns the refusal, and the service's own arguments.
+    """
+
+    def construct(self: Any, kind: type, refusal: Callable[[], Exception], *arguments: object) -> None:
+        self.service, self.refusal = kind(*arguments), refusal
+
+    def describe(self: Any) -> str:
+        return repr(self.service)
+
+    def forwarding(name: str) -> Callable[..., Awaitable[object]]:
+        async def forward(self: Any, *arguments: object, protocol: int = 0) -> object:
+            if protocol != PROTOCOL and name != "leave":  # an actor sends `leave` to itself
+                raise self.refusal()
+            return await getattr(self.service, name)(*arguments)
+
+        forward.__name__ = name
+        return forward
+
+    names = [name for name, _ in inspect.getmembers(service, inspect.iscoroutinefunction)]
+    methods = {name: forwarding(name) for name in names if not name.startswith("_")}
+    return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})

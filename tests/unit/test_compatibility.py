@@ -1,0 +1,148 @@
+"""Clients, clusters, nodes and data directories of another version are refused before anything is written."""
+
+import asyncio
+import json
+import pickle
+import subprocess
+import sys
+from functools import partial
+from types import SimpleNamespace
+from unittest import mock
+
+import cloudpickle
+import pytest
+from ray.exceptions import RayTaskError
+
+import raylite
+from raylite.actors.cluster import compatibility, nodes, ray_actors, system
+from raylite.actors.cluster.founding import DataDirectory, Holding
+from raylite.actors.registry.registry import Registry
+from raylite.policies.errors import NotAllowed, UnsupportedVersion
+from raylite.policies.quorum import Members
+from raylite.policies.system import Node
+from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
+from raylite.router.cli import cluster
+
+GOOD, OTHER = "a" * 56, "b" * 56
+STARTS = [
+    lambda path: raylite.init(data_dir=path),
+    lambda path: raylite.init("local", data_dir=path),
+    lambda path: cluster.up(path, "", "", 0.0, 0.0, wan=False),
+    lambda path: cluster.recover(path, "", "", "", wan=False),
+]
+
+
+@pytest.fixture(autouse=True)
+def stored(monkeypatch):
+    """Replace Ray's key-value store, and fail a test that would start Ray."""
+    values = {}
+    fake = SimpleNamespace(
+        _internal_kv_get=lambda key, **_: values.get(key),
+        _internal_kv_put=lambda key, value, **_: values.update({key: value}),
+        _internal_kv_del=lambda key, **_: values.pop(key, None),
+        _internal_kv_list=lambda prefix, **_: [key for key in values if key.startswith(prefix)],
+    )
+    monkeypatch.setattr(nodes, "kv", fake)
+    monkeypatch.setattr(nodes, "connect", lambda *_: pytest.fail("Ray was started"))
+    monkeypatch.setattr(cluster, "start_head", lambda *_: pytest.fail("Ray was started"))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    return values
+
+
+def contents(path):
+    return {one: one.is_file() and one.read_bytes() for one in path.rglob("*")}
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_future_data_directory_is_refused_unchanged(tmp_path, start):
+    DataDirectory(tmp_path).record()
+    record = tmp_path / "system.json"
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"version": DATA_FORMAT + 1}))
+    system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
+    before = contents(tmp_path)
+    with pytest.raises(UnsupportedVersion):
+        start(tmp_path)
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("start", [STARTS[0], STARTS[2]])
+@pytest.mark.parametrize(("announced", "named"), [(None, "0.1.0"), (b"raylite 9.0.0 (protocol 9)", "9.0.0")])
+def test_running_cluster_of_another_version_is_refused(
+    tmp_path, monkeypatch, stored, start, announced, named
+):
+    stored.update({b"registry-plan": b"not decodable by this release", b"version": announced})
+    system.write_cluster_file(tmp_path, system.ClusterFile("somewhere", "", ()))
+    monkeypatch.setattr(system, "is_listening", lambda _: True)
+    monkeypatch.setattr(system, "join", lambda _: None)
+    before = contents(tmp_path)
+    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):
+        start(tmp_path)
+    assert contents(tmp_path) == before
+
+
+def test_cluster_of_another_ray_version_is_refused(monkeypatch):
+    from ray._private.utils import check_version_info
+
+    metadata = {"ray_version": "2.1.0", "python_version": "3.9.1"}
+    monkeypatch.setattr(nodes, "connect", lambda *_: check_version_info(metadata, "node"))
+    with pytest.raises(UnsupportedVersion, match=r"Ray 2\.1\.0 on Python 3\.9\.1, but this process has Ray"):
+        system.start_ray("auto")
+
+
+def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
+    (tmp_path / "raylite.py").touch()
+    program = "import pickle, sys; task, _ = pickle.load(sys.stdin.buffer); print(task('any', b''))"
+    sent = cloudpickle.dumps((compatibility.checked_task(), compatibility.guarded(Registry)))
+    printed = subprocess.check_output([sys.executable, "-c", program], input=sent, cwd=tmp_path, timeout=60)
+    assert printed == b"('raylite 0.1.0', None)\n"
+
+
+def test_work_runs_only_on_a_node_of_the_same_version():
+    task, work = compatibility.checked_task(), pickle.dumps(partial(abs, -1))
+    assert task(compatibility.VERSION, work) == (compatibility.VERSION, 1)
+    assert task("another", work) == (compatibility.VERSION, None)
+
+
+def test_call_without_a_protocol_does_not_reach_the_service():
+    class Service(list):
+        async def create(self, name):
+            self.append(name)
+
+    actor = compatibility.guarded(Service)(Service, compatibility.refusal_of_unversioned)
+    with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
+        asyncio.run(actor.create("old"))
+    asyncio.run(actor.create("new", protocol=PROTOCOL))
+    assert actor.service == ["new"]
+
+
+def second_node_answers(monkeypatch, answer):
+    ray = mock.Mock()
+    ray.remote()().options().remote.side_effect = [GOOD, OTHER]
+    ray.wait.return_value = [GOOD, OTHER], []
+    ray.get.side_effect = [(compatibility.VERSION, Holding(members=Members(()))), answer]
+    monkeypatch.setattr(nodes, "ray", ray)
+    monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(GOOD, "enam"), Node(OTHER, "weur")])
+
+
+@pytest.mark.parametrize("virtual", [(), ("enam",)])
+@pytest.mark.parametrize(
+    "answer", [("raylite 0.1.0", None), RayTaskError("run", "", unknown_format("/data", "version 9", "1"))]
+)
+def test_one_node_of_another_version_refuses_a_restart(tmp_path, monkeypatch, answer, virtual):
+    second_node_answers(monkeypatch, answer)
+    with pytest.raises(UnsupportedVersion, match=OTHER[:8]):
+        system.disks_of(DataDirectory(tmp_path), virtual)
+
+
+def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatch):
+    second_node_answers(monkeypatch, ("raylite 0.1.0", None))
+    failed = {}
+    assert list(nodes.holdings(nodes.live_nodes(), "", failed)) == [GOOD]
+    assert "raylite 0.1.0" in failed[OTHER]
+    assert ray_actors.on_compatible_nodes(ray_actors.off_node("c")) == {
+        "label_selector": {nodes.NODE_LABEL: f"!in({OTHER},c)"},
+        "fallback_strategy": [{"label_selector": {nodes.NODE_LABEL: f"!in({OTHER})"}}],
+    }
+    second_node_answers(monkeypatch, (compatibility.VERSION, Holding()))
+    nodes.holdings(nodes.live_nodes(), "", {})
+    assert ray_actors.on_compatible_nodes({}) == {}
