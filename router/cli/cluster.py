@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -17,7 +18,8 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import data_format, nodes, processes, ray_node, system
+from raylite.actors.cluster import data_format, final_upload, nodes, processes, ray_node, system
+from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
 from raylite.policies import limits
@@ -141,18 +143,46 @@ def recover(data_dir: Path | None, regions: str, cold: str, discarded: str, *, w
 
 
 def down(data_dir: Path | None) -> dict[str, object]:
-    """Ends the processes that `up` recorded, and no others; raises `Unreachable` if a program runs the system."""
+    """Upload all acknowledged writes to cold storage, then stop the processes that `up` started, and no others.
+
+    A Ray cluster that `up` only joined keeps running, and so do raylite's actors in it.
+
+    Raises:
+        Error: The upload failed. The processes were stopped all the same.
+        Unreachable: A program runs the system in an embedded node.
+    """
     path = system.data_directory(data_dir)
     recorded = system.read_cluster_file(path)
-    if recorded is None:
-        return {"data": str(path), "ended": []}
-    if not recorded.pids:
-        DataDirectory(path).own()  # this process ends soon
-    with steps("Stopping raylite") as step:
-        step("a Ray head node and all that it started")
-        ended = stop_head(recorded) if recorded.pids else []
-    system.forget_cluster_file(path, recorded)
-    return {"data": str(path), "ended": ended}
+    with steps("Stopping raylite") as step, ExitStack() as cleanup:
+        if recorded is not None and not recorded.pids:
+            directory = DataDirectory(path)
+            directory.own()
+            cleanup.callback(directory.disown)
+        step("uploading to cold storage")
+        report = _upload(recorded)
+        ended: list[int] = []
+        if recorded is not None and (recorded.pids or not recorded.lives):
+            step("a Ray head node and all that it started")
+            ended = _stop_and_forget(path, recorded)
+    if report.outcome is Outcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
+        print(f"Warning: {report}", file=sys.stderr)
+    elif report.reason:
+        raise Error(f"{'raylite was stopped' if ended else 'Nothing was stopped'}. {report}")
+    return {"data": str(path), "ended": ended, "upload": report.outcome.value}
+
+
+def _upload(recorded: ClusterFile | None) -> Report:
+    """Upload from the head node that `up` started, else from RAY_ADDRESS, else from the cluster that `up` joined."""
+    if recorded is not None and not recorded.starting and recorded.live_processes():
+        if not recorded.lives:
+            return Report(Outcome.FAILED, f"Ray does not answer at {recorded.address}")
+        return final_upload.run(recorded, closing=True)
+    address = os.environ.get("RAY_ADDRESS")
+    if address and address != "local":  # "local" would start a new cluster
+        return final_upload.run(ClusterFile(address, "", ()), closing=False)
+    if recorded is not None and not recorded.pids and recorded.lives:
+        return final_upload.run(recorded, closing=False)
+    return Report(Outcome.NOT_RUNNING)
 
 
 def running(path: Path) -> system.ClusterFile | None:

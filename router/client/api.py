@@ -7,6 +7,7 @@ import os
 import shutil
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
@@ -18,7 +19,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle
 import msgspec
 
-from raylite.actors.cluster import data_format, handles, nodes, system
+from raylite.actors.cluster import data_format, final_upload, handles, nodes, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.local import LocalSystem, surroundings
@@ -198,9 +199,31 @@ def _ends_with_python() -> None:
 
 
 def shutdown() -> None:
-    """Leaves the system; an embedded one ends. Data stays. In a forked process it does nothing."""
+    """Leaves the system; an embedded one ends. Data stays. In a forked process it does nothing.
+
+    An embedded node first uploads all acknowledged writes to cold storage. If that fails, the node ends all the
+    same, with a `RuntimeWarning`: the writes are still in the data directory.
+    """
     if _process.is_forked:
         return
+    with _process.lock:
+        try:
+            report = _upload_embedded()
+        finally:
+            _leave()
+    if report is not None and report.reason:
+        warnings.warn(f"raylite was stopped. {report}", RuntimeWarning, stacklevel=2)
+
+
+def _upload_embedded() -> final_upload.Report | None:
+    if _process.node is None or _process.settings is None or not _process.settings.cold:
+        return None
+    if nodes.cluster_name() != _process.cluster:  # the program has shut Ray down itself
+        return None
+    return final_upload.run(_process.node, closing=True)
+
+
+def _leave() -> None:
     with _process.lock:
         for loop, runtime in list(_process.runtimes.items()):
             if loop is background.running:

@@ -213,3 +213,13 @@ def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
     head.kill()
     head.wait()
     assert cluster.stop_head(system.read_cluster_file(tmp_path)) == [child]
+
+
+def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(tmp_path, unreachable_head):
+    recorded = system.read_cluster_file(tmp_path)
+    with pytest.raises(
+        raylite.Error, match=r"was stopped.*missing from cold storage.*still in the followers"
+    ):
+        cluster.down(tmp_path)
+    assert not recorded.live_processes()
+    assert system.read_cluster_file(tmp_path) is None

@@ -1,0 +1,204 @@
+"""Upload every acknowledged write to cold storage before a cluster stops.
+
+The upload is directed by a child process. Ray blocks, or ends the calling process, when its head node hangs, and the
+caller must survive that to stop the cluster. A child also works from `atexit`, where no new thread can start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from enum import Enum
+from typing import Any, Final
+
+import msgspec
+
+from raylite.actors.cluster import handles, nodes, ray_actors, system
+from raylite.actors.cluster.system import ClusterFile
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
+from raylite.policies.system import REGISTRY, primary_name
+
+JOIN_SECONDS: Final = 30
+UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
+"""Longer than a primary's own wait, so that its reason for a failure arrives."""
+CLOSE_SECONDS: Final = limits.SETTLED_SECONDS / 2
+"""For the writes that arrived during the upload. A closed primary reopens unless it is stopped soon."""
+TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
+_NAMED_FAILURES: Final = 5
+
+Call = Callable[..., Awaitable[Any]]
+"""See `handles.call`."""
+
+
+class Outcome(Enum):
+    """How an upload ended. The values are what `raylite down` prints."""
+
+    COMPLETE = "complete"
+    COLD_OFF = "skipped: cold storage is off"
+    NOT_RUNNING = "skipped: raylite was not running"
+    OTHER_VERSION = "skipped: the cluster has another version"
+    FAILED = "failed"
+
+
+class Report(msgspec.Struct, frozen=True):
+    """The outcome of an upload and, if writes may have been left out, the reason."""
+
+    outcome: Outcome
+    reason: str = ""
+
+    def __str__(self) -> str:
+        return (
+            f"The latest writes may be missing from cold storage: {self.reason}. "
+            "They are still in the followers' journals. Keep every node's data directory: "
+            "raylite uploads them when it runs and can reach cold storage."
+        )
+
+
+def run(cluster: ClusterFile, *, closing: bool) -> Report:
+    """Upload every awake database and the catalogue, within `TOTAL_SECONDS`.
+
+    Args:
+        cluster: How to join the cluster.
+        closing: The caller stops the cluster next, so primaries stop accepting queries.
+    """
+    try:
+        done = subprocess.run(
+            [sys.executable, "-P", "-c", f"from {__name__} import main; main()"],
+            input=msgspec.json.encode((cluster, closing)),
+            # Under `uv run`, Ray would first upload the working directory.
+            env=os.environ
+            | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"},
+            capture_output=True,
+            timeout=TOTAL_SECONDS,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return Report(Outcome.FAILED, f"the cluster did not answer within {TOTAL_SECONDS:g} s")
+    except OSError as error:
+        return Report(Outcome.FAILED, f"the upload process could not start ({error})")
+    if done.returncode == -signal.SIGALRM:
+        return Report(Outcome.FAILED, f"Ray at {cluster.address} did not answer within {JOIN_SECONDS} s")
+    try:
+        return msgspec.json.decode(done.stdout.rpartition(b"\n")[2], type=Report)
+    except ValueError:
+        last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        return Report(
+            Outcome.FAILED, f"the upload process exited with status {done.returncode} ({last_line})"
+        )
+
+
+def main() -> None:
+    """Be the child process of `run`: read the request from standard input, and print the report."""
+    cluster, closing = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
+    answer = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # Ray prints cluster events to standard output
+    with answer:
+        answer.write(b"\n" + msgspec.json.encode(_join_and_upload(cluster, closing=closing)))
+    os._exit(0)  # an orderly exit would wait for calls that hang
+
+
+def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
+    signal.alarm(JOIN_SECONDS)
+    try:
+        system.join(cluster)
+        plan = nodes.recall()
+    except UnsupportedVersion as error:
+        return Report(Outcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}")
+    except Error as error:
+        return Report(Outcome.FAILED, _reason(error))
+    if plan is None:
+        return Report(Outcome.NOT_RUNNING)
+    if not plan.settings.cold:
+        return Report(Outcome.COLD_OFF)
+    primaries = ray_actors.named("primary:")
+    signal.alarm(0)
+    return asyncio.run(upload(handles.call, plan.record.registry_id, primaries, closing=closing))
+
+
+async def upload(call: Call, registry_id: str, primaries: list[str], *, closing: bool) -> Report:
+    """Flush every awake database and the catalogue. With `closing`, then close each and upload what came since.
+
+    Args:
+        call: Calls an actor.
+        registry_id: The id of the catalogue's database.
+        primaries: The actors to flush even if the registry cannot list the awake databases.
+        closing: See `run`.
+    """
+
+    async def flush(actor: str, _database_id: str = "") -> None:
+        await call(actor, "flush", seconds=UPLOAD_SECONDS)
+
+    async def close(actor: str, database_id: str) -> None:
+        if await call(actor, "settle", database_id, 0.0, False, seconds=CLOSE_SECONDS) is None:
+            raise Unreachable(actor, "it is restarting")
+
+    # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
+    early = [asyncio.create_task(flush(actor)) for actor in (*primaries, REGISTRY)]
+    failures = await _on_every_primary(call, registry_id, flush, UPLOAD_SECONDS)
+    for task in early:
+        task.cancel()
+    await asyncio.gather(*early, return_exceptions=True)
+    if closing and not failures:
+        failures = await _on_every_primary(call, registry_id, close, CLOSE_SECONDS)
+    if not failures:
+        return Report(Outcome.COMPLETE)
+    named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_NAMED_FAILURES]]
+    more = f" and {len(failures) - len(named)} more" if len(failures) > len(named) else ""
+    return Report(Outcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
+
+
+async def _on_every_primary(
+    call: Call, registry_id: str, step: Callable[[str, str], Awaitable[None]], seconds: float
+) -> dict[str, str]:
+    """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
+
+    The databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
+    """
+    silent = f"no answer within {seconds:g} s"
+    done: set[str] = set()
+    failures: dict[str, str] = {}
+
+    async def attempt(actor: str, database_id: str) -> None:
+        try:
+            await step(actor, database_id)
+        except Error as error:
+            failures[actor] = _reason(error)
+        else:
+            done.add(database_id)
+            del failures[actor]
+
+    try:
+        async with asyncio.timeout(seconds):
+            while registry_id not in done:
+                try:
+                    entries: list[DatabaseEntry] = await call(REGISTRY, "databases", seconds=seconds)
+                except Error as error:
+                    failures[REGISTRY] = _reason(error)
+                else:
+                    awake = (one for one in entries if not one.asleep and one.members is not None)
+                    pending = {
+                        primary_name(one.name): one.database_id
+                        for one in awake
+                        if one.database_id not in done
+                    }
+                    pending = pending or {REGISTRY: registry_id}
+                    failures = {actor: failures.get(actor, silent) for actor in pending}
+                    await asyncio.gather(*(attempt(*one) for one in pending.items()))
+                if failures:
+                    await asyncio.sleep(limits.RETRY_SECONDS)
+    except TimeoutError:
+        return failures or {REGISTRY: silent}
+    return {}
+
+
+def _reason(error: Error) -> str:
+    """Describe an error without the advice to retry, which does not apply to a cluster that stops."""
+    if isinstance(error, Unreachable):
+        return f"{error.what}: {error.reason}"
+    return str(error).partition(". ")[0]
