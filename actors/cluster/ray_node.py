@@ -23,7 +23,7 @@ services: Any = _services
 LOOPBACK = "127.0.0.1"
 NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
 _MULTI_NODE_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
-_LOOPBACK_ALIAS = "Localhost"
+_LOOPBACK_ALIAS = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
 """The `ray` command, with `without_usage_stats` applied."""
 
@@ -60,7 +60,7 @@ def environment(ip: str) -> dict[str, str]:
 
 @contextmanager
 def listening_on(ip: str) -> Generator[None]:
-    """Let a node that this process starts inside the block listen on `ip`.
+    """Make Ray accept `ip` for a node that this process starts or joins inside the block.
 
     The setting is undone afterwards, because the process may join a multi-node cluster later.
     """
@@ -81,10 +81,15 @@ def joinable(address: str) -> str:
     """Spell a loopback "host:port" so that any Ray driver can join it. Return other addresses unchanged.
 
     Ray replaces exactly "127.0.0.1" and "localhost" with the machine's outward address, where a loopback
-    node does not listen. It leaves "Localhost" alone, and resolvers ignore case.
+    node does not listen. It leaves "127.0.0.01" alone, which is the same address and needs no DNS query.
     """
     host, _, port = address.rpartition(":")
     return f"{_LOOPBACK_ALIAS}:{port}" if host in (LOOPBACK, "localhost") else address
+
+
+def is_published_loopback(address: str) -> bool:
+    """Return whether `joinable` spelled this address."""
+    return address.rpartition(":")[0] == _LOOPBACK_ALIAS
 
 
 def as_ray_resolves(address: str) -> str:

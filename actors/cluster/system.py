@@ -130,8 +130,11 @@ def start_ray(address: str) -> None:
         ip = ray_node.node_ip()
         with ray_node.listening_on(ip), ray_node.without_usage_stats():
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
+    elif ray_node.is_published_loopback(address) or _is_loopback_only(address):
+        with ray_node.listening_on(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
+            _connect(f"{ray_node.LOOPBACK}:{address.rpartition(':')[2]}", {})
     else:
-        _connect(ray_node.joinable(address) if _is_loopback_only(address) else address, {})
+        _connect(address, {})
 
 
 def _is_loopback_only(address: str) -> bool:

@@ -83,19 +83,20 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
 @pytest.mark.parametrize(
     ("given", "listening", "joined"),
     [
-        ("127.0.0.1:6379", {"127.0.0.1:6379"}, "localhost:6379"),
-        ("localhost:6379", {"localhost:6379"}, "localhost:6379"),
+        ("127.0.0.1:6379", {"127.0.0.1:6379"}, "127.0.0.1:6379"),
+        ("localhost:6379", {"localhost:6379"}, "127.0.0.1:6379"),
         ("127.0.0.1:6379", {"127.0.0.1:6379", f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
         ("127.0.0.1:6379", {f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
+        (ray_node.joinable("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
         ("192.0.2.11:6379", set(), "192.0.2.11:6379"),
     ],
 )
 def test_driver_connects_where_the_cluster_listens(monkeypatch, given, listening, joined):
     seen = []
     monkeypatch.setattr(system, "is_listening", listening.__contains__)
-    monkeypatch.setattr(nodes, "connect", lambda address, _: seen.append(address))
+    monkeypatch.setattr(nodes, "connect", lambda address, _: seen.append(ray_node.as_ray_resolves(address)))
     system.start_ray(given)
-    assert services.canonicalize_bootstrap_address(seen[0]).lower() == joined
+    assert seen == [joined]
 
 
 @pytest.mark.parametrize("given", ["0.0.0.0", "eth0", "::1", "127.0.0.1:80", "224.0.0.1", "203.0.113.1"])
