@@ -1,6 +1,5 @@
 """The upload that comes before a cluster stops."""
 
-
 import pytest
 from tests.cluster.cold_reading import cold_rows
 
