@@ -248,7 +248,7 @@ class FollowerLog:
 
     def _append(self, message: m.Append, to: object, now: float) -> list[Effect]:
         if message.epoch < self.allegiance.promised:
-            return [Reply(to, self._refused(message.number))]
+            return [Reply(to, m.Refused(self.database, message.number, self.promised, self.confirmed))]
         pieces = self.describe(message.previous, message.pieces)
         check_end(pieces, message.place)
         effects: list[Effect] = []

@@ -210,10 +210,11 @@ class Mismatch(Message, frozen=True):
 
 
 class Refused(Message, frozen=True):
-    """The epoch is too low. epoch: the one that was promised."""
+    """The epoch is too low. epoch: the one that was promised; confirmed: a follower's mark, in reply to an append."""
 
     number: int
     epoch: int
+    confirmed: Bookmark | None = None
 
 
 class Unknown(Message, frozen=True):

@@ -371,8 +371,10 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader:
-            if isinstance(reply, m.Mismatch) and self._shows_data_loss(self.leader, peer_id, reply):
-                self.leader.isolate(peer_id, reply.confirmed, now)
+            if isinstance(reply, (m.Mismatch, m.Refused)) and (
+                lost := self._lost_entry(self.leader, peer_id, reply, now)
+            ):
+                self.leader.isolate(peer_id, lost, now)
                 return []
             return self._carry(self.leader.received(peer_id, reply, now), now)
         found = [one for one in self.members.everyone if peer_of(one) == peer_id]
@@ -449,12 +451,16 @@ class PrimaryCore:
 
     # Steps
 
-    def _shows_data_loss(self, leader: Leader, peer_id: str, reply: m.Mismatch) -> bool:
-        """A follower that accepts this epoch can only have confirmed entries of this log, unless some were lost."""
-        peer = leader.peers.get(peer_id)
-        if peer is None or peer.member is None or reply.epoch != leader.epoch or self.history is None:
-            return False
-        return not self.history.contains(reply.confirmed)
+    def _lost_entry(
+        self, leader: Leader, peer_id: str, reply: m.Mismatch | m.Refused, now: float
+    ) -> Bookmark | None:
+        """Return the follower's confirmed mark if this log lacks it and no newer primary can have written it."""
+        peer, mark = leader.peers.get(peer_id), reply.confirmed
+        if peer is None or peer.member is None or mark is None or self.history is None:
+            return None
+        # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
+        is_newest = reply.epoch == leader.epoch or leader.may_answer(now) or mark == peer.conflict
+        return mark if is_newest and not self.history.contains(mark) else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
         return take.Takeover(self.database, members, self.directory, jitter=jitter)

@@ -128,7 +128,7 @@ class Outgoing:
     def _received(self, peer: str, reply: m.FromFollower) -> None:
         self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
         leader = self._primary.core.leader
-        if isinstance(reply, m.Mismatch) and leader is not None and leader.conflicts:
+        if isinstance(reply, m.Mismatch | m.Refused) and leader is not None and leader.conflicts:
             self._primary.around.checkers.violated(
                 Checker.KEPT, f"the leader reports data loss: {leader.conflicts}"
             )
