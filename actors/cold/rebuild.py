@@ -18,6 +18,7 @@ from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store, fetch_small
+from raylite.actors.core.history import History
 from raylite.actors.core.log import Base
 from raylite.actors.core.piece import EntryWriter, Made
 from raylite.policies.bookmark import Bookmark, origin
@@ -140,6 +141,15 @@ def rebuilt_base(rebuilt: Rebuilt, members: Members) -> Base:
     """Where the followers' logs begin: behind the entry of `begin_again`."""
     place = _first(rebuilt).place
     return Base(place, members, (*rebuilt.epochs, (place.epoch, place.sequence)), rebuilt.time_us)
+
+
+def history_of(archive: Archive) -> History | None:
+    """Return the history that the archive holds, or None if the archive is empty or damaged."""
+    try:
+        held = archive.held()
+        return History(held.newest.bookmark, _epochs(archive, held)) if held else None
+    except Corrupt:
+        return None
 
 
 def _first(rebuilt: Rebuilt) -> Made:

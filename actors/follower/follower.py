@@ -19,8 +19,10 @@ import msgspec
 from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
+from raylite.actors.cold.rebuild import history_of
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
+from raylite.actors.core.history import History
 from raylite.actors.core.log import (
     HeldLog,
     LogIndex,
@@ -41,7 +43,7 @@ from raylite.actors.stream.codec import Payload, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Later
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import (
     Corrupt,
     Error,
@@ -67,6 +69,7 @@ class StoredLogs:
     A request that the disk may have no room for is refused before its log sees it: what a log holds is in the journal.
     full: why the disk took no more, None once it does again. `_waiting` has each database whose log has a promise to
     answer later: of many databases few are in use. `_deleted` has those that never have a log again.
+    conflicts: the confirmed marks of logs that `leave` has kept, by database.
     """
 
     def __init__(self, journal: Journal, hold: Hold, crash: Crash, cork: Cork) -> None:
@@ -80,6 +83,7 @@ class StoredLogs:
                 found.held,
                 promised=found.promised,
                 gave_up=found.gave_up,
+                recovered=True,
                 started=boottime(),
             )
             for database, found in journal.recovered.items()
@@ -87,6 +91,7 @@ class StoredLogs:
         }
         self._deleted = {one: keep_deleted(one) for one, found in journal.recovered.items() if found.dropped}
         journal.recovered.clear()
+        self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
         self._replies: list[tuple[Later[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
@@ -124,11 +129,19 @@ class StoredLogs:
             for database, log in self._logs.items()
             if (segment := 0 if log.gave_up else log.held.oldest) is not None
             and log.unled_seconds(now) >= seconds
+            and database not in self.conflicts
         ]
         return [database for segment, database in sorted(older) if segment < self.journal.newest]
 
-    def leave(self, database: str) -> None:
-        """Lets go of a log that counts no more: this follower has just joined, as another incarnation."""
+    def leave(self, database: str, history: History | None = None) -> None:
+        """Lets go of a log that counts no more: this follower has just joined, as another incarnation.
+
+        A log with confirmed entries that the database's `history` lacks is kept instead.
+        """
+        log = self._logs[database]
+        if history is not None and log.conflicts_with(history):
+            self.conflicts[database] = log.confirmed
+            return
         self.journal.reserve(SMALL_BYTES)
         self._join(database)
 
@@ -215,6 +228,7 @@ class StoredLogs:
     def _join(self, database: str) -> m.Joined:
         """Makes an incarnation and an empty log. Of one that was there before nothing answers any more."""
         incarnation = token_hex(8)
+        self.conflicts.pop(database, None)
         (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
         held = HeldLog(LogIndex(origin(database), None), joined_in=location.segment)
         self._logs[database] = core.FollowerLog(database, incarnation, held, started=boottime())
@@ -253,6 +267,7 @@ class StoredLogs:
         """Of one that is deleted nothing is kept but that."""
         if log.dropped:
             del self._logs[log.database]
+            self.conflicts.pop(log.database, None)
             self._waiting.discard(log.database)
             self._deleted[log.database] = keep_deleted(log.database)
 
@@ -488,9 +503,13 @@ class Follower(Service):
                 continue
             with suppress(Error):  # it asks again
                 others = await self.around.registrar.held_by_others(self.name, asked)
+                histories = {one: await asyncio.to_thread(self._archived_history, one) for one in others}
                 for database in set(others).intersection(logs.unled(boottime(), seconds)):
-                    logs.leave(database)
+                    logs.leave(database, histories[database])
                     left = True
+
+    def _archived_history(self, database: str) -> History | None:
+        return history_of(open_archive(self.settings.cold, self.settings.system_id, database))
 
     async def _remove_leftovers(self) -> None:
         """So that the copies of all databases that were ever here do not fill this node's disk."""
@@ -511,7 +530,12 @@ class Follower(Service):
         lost = self._logs.damaged if self._logs else []
         damaged = [f"its log of database {database} was damaged and is given up" for database in lost]
         unseen = [f"nothing is trimmed here: {self._unseen}"] if self._unseen else []
-        problems = (*damaged, *unseen, *self._room_problems())
+        conflicts = [
+            f"data loss: this former member holds confirmed entries up to {mark} that database {database} lacks. "
+            "Run `raylite resolve NAME` to save that state as a file"
+            for database, mark in (self._logs.conflicts.items() if self._logs else ())
+        ]
+        problems = (*conflicts, *damaged, *unseen, *self._room_problems())
         state = "storing" if self._logs is not None else "opening its journal"
         return ActorStatus(
             self.name,

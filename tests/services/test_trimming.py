@@ -25,6 +25,7 @@ from raylite.policies.status import ActorStatus
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Followers are told soon."""
     monkeypatch.setattr(limits, "COLD_TRIM_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "RESTART_WAIT_SECONDS", 0.0)
 
 
 def run(directory: Path, case: Callable[[ColdSystem], Awaitable[None]]) -> None:
