@@ -81,7 +81,9 @@ class Registry(TokenMethods, Primary):
         self._rebuilding = Rebuilding(self._catalogue, settings, config.database_id, rebuilt, followers.ask)
         self._databases = Databases(self._catalogue, cluster, self._enlistment, self._rebuilding)
         self._removal = Removal(self._catalogue, followers.ask, cold=bool(settings.cold))
-        self._cold_removal = ColdRemoval(self._catalogue, self._removal, settings, self._time_us)
+        self._cold_removal = ColdRemoval(
+            self._catalogue, self._removal, settings, self._time_us, is_foreign=self._has_foreign_archive
+        )
         self._supervision = Supervision(
             cluster,
             self._databases.config_of,
@@ -161,6 +163,9 @@ class Registry(TokenMethods, Primary):
                 break
             await asyncio.sleep(limits.RETRY_SECONDS)
         return self.relay.core.epoch if self.relay else 0
+
+    async def _has_foreign_archive(self) -> bool:
+        return self.archiving is not None and await self.archiving.foreign_entry() is not None
 
     def _has_quorum(self) -> bool:
         leader = self.relay.core.leader if self.relay else None

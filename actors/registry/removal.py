@@ -87,6 +87,7 @@ class ColdRemoval:
     goes as those do; so there is time to find out when a rebuilt catalogue does not name what it should.
 
     clock_us: wall clock, microseconds since 1970; problem: why something that should go does not, in words, or "".
+    is_foreign: whether cold storage holds another history of the catalogue. Then this system may be a clone.
     """
 
     def __init__(
@@ -96,9 +97,10 @@ class ColdRemoval:
         settings: Settings,
         clock_us: Clock,
         open_at: Callable[[str], Store] = open_store,
+        is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self.problem, self._is_away = "", False
-        self._open_at = open_at
+        self._open_at, self._is_foreign = open_at, is_foreign
         self._catalogue, self._removal, self._settings = catalogue, removal, settings
         self._clock_us = clock_us
 
@@ -123,7 +125,9 @@ class ColdRemoval:
                 )
             else:
                 settled_at = await asyncio.to_thread(settled, store, now)
-                if settled_at is not None:
+                if settled_at is not None and self._is_foreign is not None and await self._is_foreign():
+                    problems.append("deleted databases stay in cold storage while it holds another catalogue")
+                elif settled_at is not None:
                     await self._note_strays(store, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
                     due = await self._catalogue.deleted(until_us)
@@ -159,6 +163,10 @@ class ColdRemoval:
     async def _remove(self, store: Store, database_id: str, now: float) -> str:
         """Removes what may go; what went wrong, in words: it holds no other database up."""
         try:
+            segments = await asyncio.to_thread(Archive(store, database_id).segments)
+            deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS
+            if any(one.modified > deleted_by for _, one in segments):
+                return f"deleted database {database_id} stays in cold storage: another system uploaded to it later"
             if await asyncio.to_thread(remove, store, database_id, now):
                 await self._catalogue.forget(database_id)
         except Error as error:

@@ -452,3 +452,28 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
             await world.cold.fork(former, GRANDCHILD)
 
     run(tmp_path, case)
+
+
+def test_clone_does_not_remove_a_database_that_the_original_still_writes(tmp_path, other):
+    async def case(world):
+        await world.catalogue.delete(await world.make(OTHER), world.now_us())
+        world.store.time += COLD_RETENTION_SECONDS
+        Archive(world.store, OTHER).upload(other.start, other.pieces())
+        before = of(world.store, OTHER)
+        await world.look()
+        assert of(world.store, OTHER) == before
+        assert "another system" in world.cold.problem
+
+    run(tmp_path, case)
+
+
+def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path):
+    async def case(world):
+        await world.catalogue.delete(await world.make(OTHER), world.now_us())
+        world.store.time += COLD_RETENTION_SECONDS
+        world.cold._is_foreign = lambda: asyncio.sleep(0, True)
+        await world.look()
+        assert of(world.store, OTHER)
+        assert "another catalogue" in world.cold.problem
+
+    run(tmp_path, case)
