@@ -25,6 +25,7 @@ from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PastMethods, PrimaryPast
 from raylite.actors.primary.relay import HandOver, Relay
 from raylite.actors.primary.replay import advance_by, bring_up
+from raylite.actors.primary.resolution import Resolution
 from raylite.actors.service import Registrar, Service, Surroundings
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.long_reads import LongReads
@@ -104,6 +105,8 @@ class Primary(PastMethods, Service):
             ):
                 self.relay.follow(connection, payload)
                 return None
+            case m.Read(database=self.config.database_id):
+                return self._locate(payload.after)
             case _ if isinstance(payload, TransferRequest) and self._transfers is not None:
                 self.idleness.end()
                 return self._transfers.answer(payload, connection)
@@ -183,6 +186,34 @@ class Primary(PastMethods, Service):
         if leader is None or self.archiving is None:
             raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
         await self.archiving.flush(leader.confirmed)
+
+    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
+        """Accept the loss of confirmed entries that this primary's log lacks. See `Resolution`."""
+        if self.relay is None:
+            raise NotPrimary(self.config.database, 0)
+        resolution = Resolution(self, self.relay)
+        done = resolution.unblock()
+        if done:
+            await self._opening.wait()
+        return [*done, *await resolution.release_followers(others)]
+
+    async def resolve_cold_storage(self, take: bool) -> list[str]:
+        """Report an archive that ends in another history, or take it over. See `Resolution`."""
+        if not self.settings.cold:
+            return []
+        if self.relay is None or self.archiving is None:
+            raise NotPrimary(self.config.database, self._epoch())
+        resolution = Resolution(self, self.relay)
+        if not take:
+            return await resolution.check_cold_storage(self.archiving)
+        return await resolution.take_cold_storage(self.archiving, self.past.take)
+
+    async def _locate(self, place: Bookmark) -> m.Pieces | m.Missing | None:
+        """Answer a starting replica: None if the log has this entry, else what the followers hold instead."""
+        leader = self._leader()
+        if self.relay is None or leader is None or not leader.may_answer(boottime()):
+            raise NotPrimary(self.config.database, self._epoch())
+        return None if await ConfirmedLog(self.relay).has(place) else await self.relay.read(place)
 
     def registrar(self) -> Registrar:
         """The registry, which may be this very actor."""

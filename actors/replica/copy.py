@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 from raylite.actors import machine, threads
-from raylite.actors.cold.boot import advance, open_archive
+from raylite.actors.cold.boot import advance, advance_to, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
 from raylite.actors.machine import boottime, wall_us
@@ -30,6 +30,9 @@ from raylite.policies.errors import Error, StorageFull, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.status import CopyCheck
 from raylite.policies.system import Settings
+
+CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
+"""Returns the entry to start from instead, if the primary's log lacks this one. A clone may have uploaded it."""
 
 
 class ReplicaCopy:
@@ -83,12 +86,12 @@ class ReplicaCopy:
         """Whether very much was written since readers keep its WAL from being emptied; one entry may be as large."""
         return self._file is not None and self._file.held_back_bytes > limits.REPLICA_WAL_BYTES
 
-    async def open(self, place: Path) -> Bookmark:
+    async def open(self, place: Path, check: CheckHistory) -> Bookmark:
         """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
         directory = self._directory = await threads.run(
             Directory.claim_or_fresh, place, limits.LEASE_SECONDS, discard=Directory.release
         )
-        file = self._file = await self._open(directory)
+        file = self._file = await self._open(directory, check)
         self._applier = Applier(file)
         opening = self._reader.run(partial(Engine.reader, str(file.database)))
         engine = await threads.join(opening, discard=Engine.close)
@@ -99,10 +102,16 @@ class ReplicaCopy:
         )
         return file.record.certain
 
-    async def _open(self, directory: Directory) -> ReplicaFile:
+    async def _open(self, directory: Directory, check: CheckHistory) -> ReplicaFile:
         while True:
             try:
-                opening = self._writer.run(partial(self._open_file, directory))
+                generation, has_advanced = await threads.join(
+                    self._writer.run(partial(self._load, directory))
+                )
+                if has_advanced and (base := await check(generation.certain)):
+                    generation = await threads.join(self._writer.run(partial(self._reload, directory, base)))
+                is_empty = not generation.certain.sequence
+                opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.join(opening, discard=ReplicaFile.close)
             except StorageFull as error:
                 self.full = error
@@ -111,14 +120,14 @@ class ReplicaCopy:
                 self.full = None
                 return file
 
-    def _open_file(self, directory: Directory) -> ReplicaFile:
+    def _load(self, directory: Directory) -> tuple[Generation, bool]:
         """The file that is there, with what cold storage holds beyond it; the stream brings the rest.
 
         Cold storage that is away, refuses or is damaged is a problem for the stream alone: it says so if followers have
-        less, too.
+        less, too. The second result says whether cold storage added anything.
         """
         generation = Generation.begin(directory, self._database_id)
-        settings = self._settings
+        settings, before = self._settings, generation.certain
         if settings.cold:
             try:
                 archive = open_archive(settings.cold, settings.system_id, self._database_id)
@@ -127,7 +136,20 @@ class ReplicaCopy:
                 raise
             except Error:
                 generation = Generation.begin(directory, self._database_id)
-        return ReplicaFile(generation, catches_up=not generation.certain.sequence)
+        return generation, generation.certain != before
+
+    def _reload(self, directory: Directory, base: Bookmark) -> Generation:
+        """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
+        settings, reason = self._settings, "cold storage ends in another history"
+        generation = Generation.anew(directory, self._database_id, reason)
+        try:
+            return advance_to(
+                open_archive(settings.cold, settings.system_id, self._database_id), generation, base
+            )
+        except StorageFull:
+            raise
+        except Error:
+            return Generation.anew(directory, self._database_id, reason)
 
     @property
     def spool(self) -> Path:

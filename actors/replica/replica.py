@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Collection, Coroutine
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import msgspec
 from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import Past, execute
+from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.machine import boottime, wall
 from raylite.actors.replica.copy import ReplicaCopy, Shown
@@ -60,13 +62,25 @@ class Replica(Service):
 
     async def _start(self) -> None:
         config = self.config
-        certain = await self._copy.open(self.place(config.directory))
+        certain = await self._copy.open(self.place(config.directory), self._check_history)
         self._shown.place = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
             self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
         self._following = Following(self, config.database, log, self._copy, self._shown)
+
+    async def _check_history(self, place: Bookmark) -> Bookmark | None:
+        """See `CheckHistory`. Without an answer the replica trusts cold storage, so that a cut-off region can read."""
+        request = m.Read(self.config.database_id, "", place, 0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
+                while True:
+                    with suppress(Error):
+                        reply = await self.ask_once(primary_name(self.config.database), request)
+                        return reply.base if isinstance(reply, m.Missing) else None
+                    await asyncio.sleep(limits.ASK_ANOTHER_SECONDS)
+        return None
 
     # Requests
 

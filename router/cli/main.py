@@ -31,6 +31,7 @@ from raylite.router.cli.files import INPUT, read_sql
 from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
+from raylite.router.cli.resolve import resolve
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.simulate import simulate
 from raylite.router.cli.top import watch
@@ -382,6 +383,7 @@ def execute(
 main.add_command(time_travel)
 main.add_command(fork)
 main.add_command(verify)
+main.add_command(resolve)
 main.add_command(migrations)
 main.add_command(export)
 main.add_command(import_)

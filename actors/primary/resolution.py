@@ -1,0 +1,146 @@
+"""Carry out an operator's decision to continue with this primary's history, after it reported another one."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from raylite.actors import log, threads
+from raylite.actors.core import messages as m
+from raylite.actors.machine import boottime, token_hex
+from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.relay import Relay
+from raylite.actors.primary.replay import advance_by, bring_up
+from raylite.actors.service import Service
+from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.actors.transfers import Taken
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error, NotPrimary, Unreachable
+
+
+class Resolution:
+    """The steps of `raylite resolve`. Each can be repeated, and returns what it did, in words."""
+
+    def __init__(self, service: Service, relay: Relay) -> None:
+        self._service, self._relay, self._core = service, relay, relay.core
+
+    def unblock(self) -> list[str]:
+        """Let a takeover go on although its followers lack a confirmed entry."""
+        takeover = self._core.takeover
+        if not takeover.is_blocked:
+            return []
+        done = self._audit(f"accepted the loss of entries up to {takeover.required}")
+        takeover.require(None)
+        return [done]
+
+    async def release_followers(self, others: Sequence[str]) -> list[str]:
+        """Save each conflicting log as a SQLite file, then empty it, so that its follower can rejoin.
+
+        Args:
+            others: Followers to check besides the members. A former member may have such a log too.
+        """
+        leader, history = self._core.leader, self._core.history
+        if leader is None or history is None:
+            raise NotPrimary(self._core.name, self._core.epoch)
+        followers = sorted({*others, *(one.follower for one in self._core.contacts)})
+        inspect = m.Inspect(self._core.database)
+        requests = (self._service.ask_once(one, inspect) for one in followers)
+        answers = await asyncio.gather(*requests, return_exceptions=True)
+        if not leader.may_answer(boottime()):  # the entries of a newer primary would look like a conflict
+            raise NotPrimary(self._core.name, self._core.epoch)
+        done: list[str] = []
+        for follower, held in zip(followers, answers, strict=True):
+            if isinstance(held, Error):
+                done.append(f"could not check {follower}, which does not answer")
+            elif isinstance(held, BaseException):
+                raise held
+            elif isinstance(held, m.Holding) and not history.contains(held.confirmed):
+                path = await self._save(follower, held)
+                done.append(
+                    self._audit(f"saved the state of {follower} as {path} on {self._service.around.host()}")
+                )
+                await self._service.ask_once(follower, m.Join(held.database, former=held.incarnation))
+        return done
+
+    async def take_cold_storage(
+        self, archiving: Archiving, take: Callable[[], Awaitable[Taken]]
+    ) -> list[str]:
+        """Make this history the one that the archive continues.
+
+        Raises:
+            NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
+                and the caller must repeat the request.
+        """
+        foreign, leader = await archiving.foreign_entry(), self._core.leader
+        if foreign is None:
+            return []
+        if leader is None or not leader.may_answer(boottime()):
+            raise NotPrimary(self._core.name, self._core.epoch)
+        if foreign.epoch >= leader.epoch:
+            await self._restart_above(foreign.epoch)
+            raise NotPrimary(self._core.name, self._core.epoch)
+        await archiving.restart_from(take)
+        return [self._audit(f"took cold storage over from the history that ends at {foreign}")]
+
+    async def check_cold_storage(self, archiving: Archiving) -> list[str]:
+        """Say so if the archive ends in another history."""
+        foreign = await archiving.foreign_entry()
+        return [f"left cold storage alone, which holds another history up to {foreign}"] if foreign else []
+
+    async def _restart_above(self, epoch: int) -> None:
+        core = self._core
+        self._relay.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
+        try:
+            requests = (
+                self._service.ask_once(
+                    one.follower, m.Promise(core.database, one.incarnation, 0, epoch, core.directory)
+                )
+                for one in core.members.everyone
+            )
+            await asyncio.gather(*requests, return_exceptions=True)
+        finally:
+            self._service.crash_soon(Unreachable(self._service.name, "it restarts to take cold storage over"))
+
+    async def _save(self, follower: str, held: m.Holding) -> Path:
+        """Build the database at the follower's last entry, which may have been acknowledged too."""
+
+        async def read(after: Bookmark) -> m.Pieces | m.Missing:
+            request = m.Read(held.database, held.incarnation, after, limits.READ_BYTES)
+            reply = await self._service.ask_once(follower, request)
+            if not isinstance(reply, m.Pieces | m.Missing):
+                raise Unreachable(follower, "it no longer has the conflicting log")
+            return reply
+
+        folder = self._service.place("lost")
+        target, scratch = folder / f"{self._core.name}-{held.tail}.sqlite", folder / f"scratch-{token_hex(8)}"
+        with full_as_error(folder):
+            directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)
+            try:
+                advance = advance_by(self._service.settings, held.database, held.tail)
+                generation = await bring_up(read, advance, directory, held.database, held.tail)
+                await threads.run(_move_durably, generation.database, target)
+            finally:
+                directory.release()
+                await threads.run(partial(shutil.rmtree, scratch, ignore_errors=True))
+        return target
+
+    def _audit(self, text: str) -> str:
+        log.audit(log.Act("", f"resolve: {text}", self._core.name, log.DONE))
+        return text
+
+
+def _move_durably(source: Path, target: Path) -> None:
+    files = RealFiles()
+    descriptor = files.open(source)
+    try:
+        files.fdatasync(descriptor)
+    finally:
+        files.close(descriptor)
+    source.replace(target)
+    files.sync_directory(target.parent)
+    files.sync_directory(target.parent.parent)

@@ -1,0 +1,292 @@
+"""Disks that were restored from a snapshot, or cloned, in a whole simulated system."""
+
+import asyncio
+import shutil
+import sqlite3
+from contextlib import closing
+from copy import deepcopy
+
+import pytest
+from tests.simulation.system.test_promises import core_of, insert, insert_many, rows, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.retention import Retention
+from raylite.actors.core import messages as m
+from raylite.actors.core.piece import EntryWriter
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+from raylite.policies.system import REGISTRY
+from raylite.router.client.resolution import resolve
+
+PRIMARY = "primary:shop"
+
+
+class Shop:
+    """A database with the row 1, and control over the processes and disks of its followers."""
+
+    async def create(self, system, driver):
+        self.system, self.driver = system, driver
+        self.db = await prepared(driver, "shop")
+        await insert(self.db, 1)
+        await self.db.span()
+        await asyncio.sleep(1)
+        self.id = core_of(system).database
+        self.members = [one.follower for one in core_of(system).members.current]
+        self.nodes = {site.follower: site.node for site in system.sites}
+        return self
+
+    def stop(self, followers):
+        for one in followers:
+            self.system.end(one)
+
+    def start(self, followers):
+        for one in followers:
+            self.system.start_follower(self.nodes[one])
+
+    def snapshot(self, followers):
+        loop = self.system.loop
+        return {one: deepcopy(self.system.disks[self.nodes[one]], {id(loop): loop}) for one in followers}
+
+    def restart(self, disks, *, without=(), keep_copies=False):
+        """Restart the whole system, with these disks in place of the current ones."""
+        self.stop(self.nodes)
+        for name in list(self.system.actors):
+            self.system.kill(name)
+        for one, disk in disks.items():
+            disk.kill()
+            self.system.disks[self.nodes[one]] = disk
+        if not keep_copies:
+            for folder in self.system.directory.glob("*/databases"):
+                shutil.rmtree(folder)
+        self.start(one for one in self.nodes if one not in without)
+
+    async def restore_one_disk(self, *, evidence="", skipped_epochs=0):
+        """Write rows 2 to 11 on three followers, restore one of them, and restart without the other two."""
+        old = self.snapshot(self.members[:1])
+        self.stop(self.members[3:])
+        if skipped_epochs:
+            for one in core_of(self.system).members.current[:3]:
+                promise = m.Promise(self.id, one.incarnation, 0, skipped_epochs, "")
+                await self.system.told(self.driver.around, one.follower, promise)
+        await insert_many(self.db, range(2, 12))
+        if evidence == "cold storage":
+            await self.db.span()
+        await asyncio.sleep(1)
+        late = self.members[1:3]
+        self.restart(old, without=late, keep_copies=evidence == "copy")
+        return late
+
+    async def problems(self, actor=PRIMARY):
+        return "\n".join((await self.driver.around.call(actor, "status")).problems)
+
+    async def log_of(self, follower):
+        """Return the follower's last entry, and the entry behind which its log begins."""
+        held = await self.system.told(self.driver.around, follower, m.Inspect(self.id))
+        log = self.system.actors[follower].service._logs._logs[self.id]
+        return held.tail, log.base
+
+    async def resolve(self, name="shop", *, take=False):
+        return "\n".join(await resolve(self.driver.around.call, name, take_cold_storage=take))
+
+    def saved_rows(self):
+        (path,) = self.system.directory.glob("*/lost/*")
+        with closing(sqlite3.connect(path)) as saved:
+            return [n for (n,) in saved.execute("SELECT n FROM t ORDER BY n")]
+
+    def objects(self):
+        return {name for name in self.system.bucket.objects if name.startswith("databases/")}
+
+    async def replica_rows(self):
+        session = (await self.driver.connect("shop", "apac")).with_session()
+        result = await session.prepare("SELECT n FROM t ORDER BY n").all()
+        assert not result.meta.served_by_primary
+        return [row["n"] for row in result.results]
+
+
+def simulate(case, **changed_limits):
+    async def use(system, driver):
+        vars(limits).update({"FOLLOWER_GONE_SECONDS": 600.0, "DRILL_SECONDS": 1e9} | changed_limits)
+        await case(await Shop().create(system, driver))
+
+    used(use)
+
+
+def test_takeover_after_a_restart_waits_for_late_followers():
+    async def case(shop):
+        late = await shop.restore_one_disk()
+        await asyncio.sleep(limits.RESTART_WAIT_SECONDS / 2)
+        shop.start(late)
+        assert await rows(shop.db) == list(range(1, 12))
+
+    simulate(case)
+
+
+def test_ordinary_failover_does_not_wait_for_absent_followers():
+    async def case(shop):
+        shop.restart({})
+        await insert(shop.db, 2)
+        await asyncio.sleep(1)
+        epoch = core_of(shop.system).epoch
+        shop.stop(shop.members[:2])
+        shop.system.kill(PRIMARY)
+        await insert(shop.db, 3)
+        assert core_of(shop.system).epoch == epoch + 1
+
+    simulate(case)
+
+
+@pytest.mark.parametrize("evidence", ["cold storage", "copy"])
+def test_database_stays_closed_while_a_confirmed_entry_is_missing(evidence):
+    async def case(shop):
+        late = await shop.restore_one_disk(evidence=evidence)
+        await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
+        assert "not opening, to prevent data loss" in await shop.problems()
+        shop.start(late[:1])
+        assert await rows(shop.db) == list(range(1, 12))
+
+    simulate(case)
+
+
+def test_operator_can_open_a_database_without_a_confirmed_entry():
+    async def case(shop):
+        await shop.restore_one_disk(evidence="cold storage")
+        await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
+        done = await shop.resolve()
+        assert "accepted the loss" in done
+        assert "left cold storage alone" in done
+        assert await rows(shop.db) == [1]
+        await shop.resolve(take=True)
+        assert not (await shop.db.verify()).problems
+
+    simulate(case)
+
+
+# The lost history has the epoch that the new one would reach without a gap, or a far higher one.
+@pytest.mark.parametrize(("writes", "skipped_epochs"), [(15, 3), (1, 5000)])
+def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes, skipped_epochs):
+    async def case(shop):
+        late = await shop.restore_one_disk(skipped_epochs=skipped_epochs)
+        await insert_many(shop.db, range(100, 100 + writes))
+        shop.start(late)
+        await asyncio.sleep(3)
+        assert "data loss" in await shop.problems()
+        logs = [await shop.log_of(one) for one in late]
+        limits.FOLLOWER_GONE_SECONDS = 5.0
+        shop.system.kill(PRIMARY)
+        await asyncio.sleep(15)
+        shop.stop(late)
+        await asyncio.sleep(8)  # time to replace silent followers
+        shop.start(late)
+        await asyncio.sleep(limits.COLD_TRIM_SECONDS + 2)
+        assert (await shop.problems()).count("data loss") == 2
+        assert await shop.driver.around.call(PRIMARY, "settle", shop.id, 1.0, True) is None
+        assert [await shop.log_of(one) for one in late] == logs
+
+        limits.FOLLOWER_GONE_SECONDS = 600.0
+        await shop.resolve()
+        assert shop.saved_rows() == list(range(1, 12))
+        await asyncio.sleep(12)
+        assert not await shop.problems()
+        assert await rows(shop.db) == [1, *range(100, 100 + writes)]
+
+    simulate(case)
+
+
+def test_replaced_follower_keeps_and_reports_lost_writes():
+    async def case(shop):
+        former, _ = await shop.restore_one_disk()
+        await insert(shop.db, 100)
+        await shop.driver.around.call(PRIMARY, "replace_follower", former, seconds=60)
+        await shop.db.span()
+        shop.start([former])
+        await asyncio.sleep(2 * limits.FORMER_SECONDS)
+        assert "data loss" in await shop.problems(former)
+        await shop.resolve()
+        assert shop.saved_rows() == list(range(1, 12))
+        assert not await shop.problems(former)
+
+    simulate(case)
+
+
+def test_clone_leaves_the_cold_storage_of_the_original_alone():
+    async def case(shop):
+        clone = shop.snapshot(shop.nodes)
+        shop.restart({})
+        await insert(shop.db, 2)
+        await shop.db.span()
+        await shop.driver.around.call(REGISTRY, "flush")
+        original, objects = shop.snapshot(shop.nodes), shop.objects()
+
+        sweep, swept = Retention.sweep, []
+        Retention.sweep = lambda self: swept.append(self) or sweep(self)
+        for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
+            shop.restart(disks)
+            await insert_many(shop.db, range(100, 103))
+            await asyncio.sleep(12)
+            assert "this log never had it" in await shop.problems()
+        assert shop.objects() == objects
+        assert not swept
+
+        shop.restart(original)
+        assert await rows(shop.db) == [1, 2]
+        assert not (await shop.db.verify()).problems
+        assert not await shop.problems()
+
+    simulate(case, COLD_SWEEP_SECONDS=5.0, COLD_KEEP_SECONDS=2.0)
+
+
+def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploaded_first():
+    async def case(shop):
+        await asyncio.sleep(2 * limits.COLD_TRIM_SECONDS)  # copies now need cold storage
+        original = shop.snapshot(shop.nodes)
+        for number in (100, 101, 102):
+            shop.restart({})
+            await insert(shop.db, number)
+        await shop.db.span()
+        await shop.driver.around.call(REGISTRY, "flush")
+        objects = shop.objects()
+
+        shop.restart(original)
+        await insert(shop.db, 2)
+        await asyncio.sleep(5)
+        assert await shop.replica_rows() == [1, 2]
+        assert "this log never had it" in await shop.problems()
+        assert not shop.system.crashes
+
+        for name in ("_registry", "shop"):
+            assert "took cold storage over" in await shop.resolve(name, take=True)
+        await insert(shop.db, 3)
+        assert not (await shop.db.verify()).problems
+        assert not await shop.problems()
+        assert shop.objects() > objects
+
+    simulate(case, COLD_TRIM_SECONDS=3.0)
+
+
+def test_running_primary_notices_a_foreign_segment_before_its_next_upload():
+    async def case(shop):
+        end = core_of(shop.system).confirmed
+        entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty()
+        Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
+        await insert(shop.db, 2)
+        with pytest.raises(Unreachable, match="this log never had it"):
+            await shop.driver.around.call(PRIMARY, "flush")
+
+    simulate(case)
+
+
+def test_replica_drops_foreign_entries_that_it_loaded_without_a_primary():
+    async def case(shop):
+        original = shop.snapshot(shop.nodes)
+        for number in (100, 101):
+            shop.restart({})
+            await insert(shop.db, number)
+        await shop.db.span()
+        shop.restart(original, without=shop.nodes)
+        await asyncio.sleep(limits.COLD_CHECK_SECONDS + 3)
+        shop.start(shop.nodes)
+        await asyncio.sleep(15)
+        assert await shop.replica_rows() == [1]
+
+    simulate(case)
