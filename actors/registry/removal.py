@@ -166,7 +166,7 @@ class ColdRemoval:
             segments = await asyncio.to_thread(Archive(store, database_id).segments)
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS
             if any(one.modified > deleted_by for _, one in segments):
-                return f"deleted database {database_id} stays in cold storage: another system uploaded to it later"
+                return ""  # a clone's original still uploads to it, or the store was copied since
             if await asyncio.to_thread(remove, store, database_id, now):
                 await self._catalogue.forget(database_id)
         except Error as error:

@@ -462,7 +462,7 @@ def test_clone_does_not_remove_a_database_that_the_original_still_writes(tmp_pat
         before = of(world.store, OTHER)
         await world.look()
         assert of(world.store, OTHER) == before
-        assert "another system" in world.cold.problem
+        assert not world.cold.problem  # a restored backup has new timestamps too
 
     run(tmp_path, case)
 
