@@ -204,6 +204,9 @@ ROUTING_LAG_MS = 5000.0
 
 # Files
 SEGMENT_BYTES = 64 << 20
+QUARANTINE_BYTES = 1 << 30
+QUARANTINE_FILES = 256
+"""Each follower keeps at most this much of its damaged journals."""
 JOURNAL_ZERO_BYTES = 256 << 10
 """Written as zeros ahead of the journal's end: overwriting syncs in about half the time of filling new blocks."""
 REJOIN_SECONDS = 5.0

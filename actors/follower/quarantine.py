@@ -15,11 +15,10 @@ from typing import Final
 from raylite.actors import log
 from raylite.actors.follower import checkpoint, segment
 from raylite.actors.storage.files import Files, full_as_error
+from raylite.policies import limits
 
 FOLDER: Final = "quarantine"
 _NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
-QUARANTINE_BYTES = 1 << 30
-QUARANTINE_FILES = 256
 
 
 def keep(files: Files, directory: Path) -> None:
@@ -55,7 +54,7 @@ def _evict(files: Files, folder: Path) -> int:
             total_bytes += files.size(descriptor)
         finally:
             files.close(descriptor)
-        if total_bytes > QUARANTINE_BYTES or count > QUARANTINE_FILES:
+        if total_bytes > limits.QUARANTINE_BYTES or count > limits.QUARANTINE_FILES:
             files.unlink(folder / name)
             evicted += 1
     return evicted

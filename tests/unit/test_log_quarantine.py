@@ -12,6 +12,7 @@ from tests.unit.test_log_damage import given_up, segment, stored, three_segments
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Checkpoint
+from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 
 QUARANTINE = DIRECTORY / quarantine.FOLDER
@@ -77,7 +78,7 @@ def test_intact_journal_has_no_quarantine():
     ("limit", "value"), [("QUARANTINE_FILES", 2), ("QUARANTINE_BYTES", 3 * segments.FIRST)]
 )
 def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, value):
-    monkeypatch.setattr(quarantine, limit, value)
+    monkeypatch.setattr(limits, limit, value)
     disk, _ = damaged()
     opened(disk)
     assert [int(name[:16], 16) for name in disk.names(QUARANTINE)] == [2, 3]
