@@ -12,7 +12,8 @@ class Rebuilt(msgspec.Struct, frozen=True):
 
     bookmark: the newest whole entry that cold storage held, as text; time_us: in it; epochs: of the log up to it;
     epoch: of the entry that goes on from there, above all that may have been; problem: why it cannot be rebuilt, in
-    words, "" if it can; former: followers whose logs of it count no more, in a system that goes on.
+    words, "" if it can; former: followers whose logs of it count no more, in a system that goes on;
+    piece_version: of the entry that goes on from `bookmark`, which is computed again and must keep its digest.
     """
 
     bookmark: str
@@ -21,6 +22,7 @@ class Rebuilt(msgspec.Struct, frozen=True):
     epoch: int = 0
     problem: str = ""
     former: tuple[Member, ...] = ()
+    piece_version: int = 2
 
 
 class RebuiltDatabase(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -175,7 +175,14 @@ class DataDirectory:
         """Return the record with the current version, so that nodes compare equal midway through an upgrade."""
         self._format()
         found = self._read("system.json", SystemRecord)
-        return found and msgspec.structs.replace(found, version=RECORD_VERSION)
+        if found is None:
+            return None
+        rebuilt = found.rebuilt
+        if rebuilt is not None:
+            stored = self._read("system.json", dict[str, Any])
+            if stored and "former" not in stored["rebuilt"]:  # only a recovery of format 1 lacks this key
+                rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
+        return msgspec.structs.replace(found, version=RECORD_VERSION, rebuilt=rebuilt)
 
     def registry_members(self) -> Members | None:
         """The first members of the registry's database, None before they are chosen."""
@@ -210,7 +217,11 @@ class DataDirectory:
     def is_copy(self) -> bool:
         """Whether it was copied since its last start; one that was only moved within its disk is the same."""
         home = self._read("home.json", int)
-        return home is not None and home != self.path.stat().st_ino
+        if home is not None:
+            return home != self.path.stat().st_ino
+        # Format 1 records no inode, and names its own cold folder by an absolute path that a copy inherits.
+        original = Path(self.cold()).parent
+        return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
     def set_aside(self, system_id: str) -> None:
         """Moves all that is here of that system, but cold storage, into a new folder beside it; nothing is deleted.

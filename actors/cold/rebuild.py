@@ -154,7 +154,7 @@ def history_of(archive: Archive) -> History | None:
 
 def _first(rebuilt: Rebuilt) -> Made:
     after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
-    return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty()
+    return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty(version=rebuilt.piece_version)
 
 
 def _epochs(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:

@@ -254,9 +254,9 @@ class EntryWriter:
         self._clock_us = clock_us
         self._shown_us = 0
 
-    def empty(self, notes: bytes = b"") -> Made:
+    def empty(self, notes: bytes = b"", version: int = VERSION) -> Made:
         """An entry without pages: the first of a reign, or a write with a key that has changed nothing."""
-        return self._special(Kind.EMPTY, notes, None)
+        return self._special(Kind.EMPTY, notes, None, version)
 
     def members(self, members: Members) -> Made:
         """An entry that changes the members."""
@@ -288,8 +288,8 @@ class EntryWriter:
             encoded = span.load()
             yield self._made(header, encoded, None, encoded if count == 1 else span)
 
-    def _special(self, kind: Kind, extra: bytes, members: Members | None) -> Made:
-        header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra)
+    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> Made:
+        header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra, version)
         encoded = encode(header, Pages((), ()))
         return self._made(header, encoded, members, encoded)
 

@@ -40,6 +40,11 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
           id TEXT PRIMARY KEY, name TEXT NOT NULL, region TEXT NOT NULL, replication TEXT NOT NULL, became TEXT NOT NULL
         ) STRICT""",
     ),
+    # 3: recoveries name the version of their first entry. Only those of format 1 lack the key `former`.
+    (
+        """UPDATE rebuilt SET rebuilt = json_insert(rebuilt, '$.piece_version', 1)
+        WHERE json_type(rebuilt, '$.former') IS NULL""",
+    ),
 )
 
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
