@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_existing
+from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
-from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable
+from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
+from raylite.policies.query import Failure
+from raylite.policies.quorum import majority
 
 
 def check(path: Path, cold: str = "") -> None:
@@ -29,3 +33,11 @@ def check(path: Path, cold: str = "") -> None:
         store = open_existing(address, limits.CALL_SECONDS)
         if store is not None:
             marker.owner(store)
+
+
+def check_followers(answers: Iterable[object]) -> None:
+    """Raise the `UnsupportedVersion` with which followers have answered, if the others are too few for a quorum."""
+    errors = [from_failure(one) for one in answers if isinstance(one, Failure)]
+    refusals = [one for one in errors if isinstance(one, UnsupportedVersion)]
+    if len(refusals) >= majority(limits.FOLLOWERS):
+        raise refusals[0]

@@ -16,6 +16,7 @@ from raylite.actors.cluster import data_format
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cluster.system import cold_address
+from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
@@ -77,8 +78,12 @@ class LocalSystem:
             self._begin_follower(name, os.path.join("followers", str(number)), settings)
         await asyncio.gather(*(self.call(name, "endpoint") for name in names))  # their journals are open then
         members = self._directory.registry_members() or await self._join(record, names)
-        for one in members.current:
-            await self._tell(one.follower, m.Found(record.registry_id, one.incarnation, members))
+        base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
+        answers = [
+            await self._tell(one.follower, m.Found(record.registry_id, one.incarnation, members, base))
+            for one in members.current
+        ]
+        data_format.check_followers(answers)
         sites = tuple(Site(name, HERE, HERE) for name in names)
         cluster = _Cluster(self, settings)
         place = cluster.directory(record.registry_id, "primary")

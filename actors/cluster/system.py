@@ -12,7 +12,16 @@ from typing import Any
 
 import msgspec
 
-from raylite.actors.cluster import handles, nodes, processes, ray_actors, ray_node, recovery, survey
+from raylite.actors.cluster import (
+    data_format,
+    handles,
+    nodes,
+    processes,
+    ray_actors,
+    ray_node,
+    recovery,
+    survey,
+)
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
@@ -402,9 +411,14 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
     founded = sum(isinstance(one, m.Founded) for one in told)
     if founded >= majority(len(founding)):
         return
+    data_format.check_followers(told)
     held = _answers(started, dict.fromkeys(started, m.Inspect(record.registry_id)))
     if not any(isinstance(one, m.Holding) and one.tail.sequence for one in held):
-        raise Unreachable("the registry's followers", f"{founded} of {len(founding)} can begin its log")
+        raise Unreachable(
+            "the registry's followers",
+            f"{founded} of {len(founding)} can begin its log. If their journals are lost or damaged, "
+            "`raylite recover` rebuilds the system from cold storage",
+        )
 
 
 def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Found | m.Inspect]) -> list[object]:

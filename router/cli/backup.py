@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import handles, system
+from raylite.actors.cluster import data_format, handles, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.copying import Proven, copy, prove
@@ -110,6 +110,8 @@ def _backed_up(name: str, one: Proven, late: str) -> BackedUp:
 def restore(place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool) -> cluster.Recovered:
     """Copies the backup at `place` into the cold storage of an empty data directory, and starts a system on that."""
     path = system.data_directory(data_dir)
+    for store in (cold, place):
+        data_format.check(path, store)
     if cluster.running(path) is not None:
         raise NotAllowed(
             f"Restoring into a system that runs, {path},", "Give an empty directory with --data."
