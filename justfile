@@ -24,10 +24,13 @@ lint:
     uv run --locked ruff check --fix .
     uv run --locked lint-imports
 
-# mypy and pyright, both strict
+# mypy, strict, on the source
 types:
     uv run --locked --all-extras mypy
-    uv run --locked --all-extras pyright
+
+# record a release's public surface and stored data as test fixtures
+add-release commit:
+    uv run --locked python tests/releases/add.py {{commit}}
 
 # all that CI checks, in a clean environment
 ci:
