@@ -175,7 +175,7 @@ def restore(place: str, cold: str, regions: str, wan: bool, data_dir: Path | Non
 @data_option
 @json_option
 def down(data_dir: Path | None, as_json: bool) -> None:
-    """End exactly what `up` started; data stays."""
+    """Upload to cold storage, then stop what `up` started. Data is kept."""
     found = cluster.down(data_dir)
     if not as_json:
         found["ended"] = f"{len(cast('list[int]', found['ended']))} processes"
