@@ -28,7 +28,6 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
-    InvalidName,
     NoQuorum,
     NotAllowed,
     Unreachable,
@@ -39,6 +38,7 @@ from raylite.policies.system import REGISTRY, ROUTING, Settings, checked_hiberna
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, own_region
 from raylite.router.client.sync import Database
 
@@ -281,8 +281,8 @@ async def connect_async(
     """As `connect`, for use on the event loop that awaits it."""
     joined = await asyncio.to_thread(settings)
     here = region or own_region(joined)
-    if region and joined.virtual and region not in joined.virtual and joined.regions.place(region) is None:
-        raise InvalidName(region, f"a region here is one of {', '.join(joined.virtual)}")
+    if region:
+        await check_region(joined, region)
     runtime = await _runtime(joined)
     entry = await _find(name, create=create, hint=location_hint or "", near=here)
     return await runtime.open(entry, here)

@@ -108,3 +108,13 @@ def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
     asyncio.run(regions.check_region(settings, "rack-1"))
     with pytest.warns(RuntimeWarning, match="'rakc-1'.*rack-1"):
         asyncio.run(regions.check_region(settings, "rakc-1"))
+
+
+def test_connect_reports_a_mistyped_region(shop, monkeypatch):
+    with pytest.raises(InvalidName, match="wuer"):
+        raylite.connect("shop", region="wuer")
+    settings = msgspec.structs.replace(api.settings(), virtual=())
+    monkeypatch.setattr(api, "settings", lambda: settings)
+    monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="weur")]))
+    with pytest.warns(RuntimeWarning, match="wuer"):
+        raylite.connect("shop", region="wuer")
