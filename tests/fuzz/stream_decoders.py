@@ -34,7 +34,7 @@ _SAMPLES: dict[object, object] = {
     str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, Base: _BASE,
     Bookmark | None: PLACE, Base | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",),
-    tuple[tuple[str, str], ...]: (("database", "incarnation"),),
+    tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
 }  # fmt: skip
 
 
