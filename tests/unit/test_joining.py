@@ -215,7 +215,10 @@ def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
     assert cluster.stop_head(system.read_cluster_file(tmp_path)) == [child]
 
 
-def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(tmp_path, unreachable_head):
+def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(
+    tmp_path, unreachable_head, monkeypatch
+):
+    monkeypatch.setattr(cluster, "STOP_SECONDS", 2.0)  # the child ends only by SIGKILL
     recorded = system.read_cluster_file(tmp_path)
     with pytest.raises(
         raylite.Error, match=r"was stopped.*missing from cold storage.*still in the followers"
