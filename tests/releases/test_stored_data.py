@@ -1,0 +1,117 @@
+"""The data of every release opens whole."""
+
+import json
+import shutil
+from importlib import metadata
+
+import pytest
+from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
+
+import raylite
+from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster.local import HERE
+from raylite.actors.cold import codec, copying, marker
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.cold.restore import restore
+from raylite.actors.storage.files import RealFiles
+from raylite.policies.errors import NotAllowed
+from raylite.policies.quorum import Members
+from raylite.policies.tokens import parts_of
+from raylite.policies.versions import DATA_FORMAT
+
+NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
+
+
+async def databases(world):
+    return {one.name: await world.runtime.open(one, HERE) for one in await world.ask("databases")}
+
+
+@pytest.mark.parametrize("fixture", ["stopped", "killed", "recovered"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_data_directory_opens_whole(release, fixture, tmp_path):
+    expected = unpack(release, fixture, tmp_path)
+
+    async def upgraded(world):
+        found = await databases(world)
+        assert found.keys() == expected["sql"].keys()
+        for name, sql in expected["sql"].items():
+            assert await found[name].prepare(READ).raw() == rows_of(sql)
+        for moment in expected["moments"]:
+            database = found[moment["name"]]
+            session = database.with_session(moment["bookmark"])
+            assert await session.prepare(READ).raw() == rows_of(expected["sql"][moment["name"]])
+            for past in (await database.at(moment["bookmark"]), await database.at(moment["time"])):
+                assert await past.prepare(READ).raw() == rows_of(moment["sql"])
+        tokens = {one.scope.value: one for one in await world.ask("tokens")}
+        assert tokens.keys() == expected["tokens"].keys()
+        assert all(tokens[scope].proves(parts_of(text)[1], 0) for scope, text in expected["tokens"].items())
+        for database in found.values():
+            await database.prepare(NEW_ROW).run()
+            assert not (await database.verify()).problems
+
+    async def restarted(world):
+        shop = (await databases(world))["shop"]
+        assert await shop.prepare(READ).raw() == rows_of(expected["sql"]["shop"] + NEW_ROW)
+
+    run(tmp_path, upgraded)
+    if fixture == "killed":  # rebuild the copies from logs that mix two versions
+        (tmp_path / "databases").rename(tmp_path / "old copies")
+        run(tmp_path, restarted)
+    assert not [*tmp_path.glob("followers/*/quarantine")]
+    # Earlier releases check these two versions, and refuse the upgraded data.
+    assert json.loads((tmp_path / "system.json").read_text())["version"] == DATA_FORMAT
+    newest_marker = max(tmp_path.glob("cold/successors/*"), default=tmp_path / "cold/system")
+    assert codec.version_of(newest_marker.read_bytes()) == DATA_FORMAT
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_backup_restores_every_database(release, tmp_path):
+    expected = unpack(release, "backup", tmp_path)
+    store = open_store(str(tmp_path / "copy"))
+    copying.copy(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+
+    def restored(database_id):
+        archive, path = Archive(store, database_id), tmp_path / database_id
+        restore(archive, archive.held().newest.bookmark, RealFiles(), path)
+        return path
+
+    catalogue = rows_of(
+        "CREATE TEMP VIEW t AS SELECT id, name FROM databases", restored(marker.read(store).registry_id)
+    )
+    found = {name: rows_of(path=restored(database_id)) for database_id, name in catalogue}
+    assert found == {name: rows_of(sql) for name, sql in expected["sql"].items()}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(release, tmp_path):
+    """A follower that missed the recovery gets this entry as the base of its log."""
+    unpack(release, "recovered", tmp_path)
+
+    async def case(world):
+        recovered = (await world.ask("recovered")).databases
+        recovered = [
+            one for one in recovered if one.name in ("_registry", "shop")
+        ]  # those that it has opened
+        assert len(recovered) == 2
+        assert recovered[0].rebuilt == DataDirectory(tmp_path).holding().record.rebuilt
+        for one in recovered:
+            place = rebuilt_base(one.rebuilt, Members(())).place
+            assert [*tmp_path.glob(f"cold/databases/{one.database_id}/log/{place}.*")], one.name
+
+    run(tmp_path, case)
+
+
+def test_trial_upgrade_of_a_copy_leaves_the_original_cold_storage_alone(tmp_path):
+    original, copy = tmp_path / "original", tmp_path / "copy"
+    for directory in (original, copy):
+        unpack("00a5567", "stopped", directory)
+    shutil.copy(original / "cold.json", copy)
+    with pytest.raises(NotAllowed, match="--cold"):
+        run(copy)
+    assert not (original / "cold/successors").exists()
+
+
+def test_version_is_that_of_the_package():
+    assert raylite.__version__ == metadata.version("raylite")

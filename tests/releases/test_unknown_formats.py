@@ -1,0 +1,103 @@
+"""Data of a later release is refused, and stays byte for byte the same."""
+
+import json
+import os
+import zlib
+
+import pytest
+from click.testing import CliRunner
+from tests.releases.stored import run, unpack
+
+from raylite.actors.cold import codec, copying, marker
+from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.folder import open_store
+from raylite.actors.follower import segment
+from raylite.actors.registry import schema
+from raylite.policies import limits
+from raylite.policies.errors import UnsupportedVersion
+from raylite.policies.versions import DATA_FORMAT
+from raylite.router.cli.main import main
+
+LATER = DATA_FORMAT + 1
+BOTH_VERSIONS = f"version {LATER}, but raylite .* reads versions 1 to {DATA_FORMAT}"
+
+
+@pytest.fixture(autouse=True)
+def small_journals(monkeypatch):
+    monkeypatch.setattr(limits, "SEGMENT_BYTES", 1 << 20)
+
+
+def fingerprint(directory):
+    return {
+        path: (path.stat().st_mtime_ns, path.is_file() and zlib.crc32(path.read_bytes()))
+        for path in (directory, *directory.rglob("*"))
+    }
+
+
+def later_directory(directory):
+    (directory / "system.json").write_text(json.dumps({"version": LATER, "another": "layout"}))
+
+
+def later_store(directory):
+    store = open_store(str(directory / "cold"))
+    store.put(f"{marker.SUCCESSORS}/00000001", codec.seal(b"RLCY", marker.read(store), LATER))
+
+
+@pytest.fixture(params=[later_directory, later_store])
+def later(request, tmp_path):
+    """A data directory of a later release. The test fails if anything in it changes."""
+    unpack("6102e20", "stopped", tmp_path)
+    request.param(tmp_path)
+    (leftover := tmp_path / "cold/tmp/leftover").touch()
+    os.utime(leftover, (0, 0))
+    before = fingerprint(tmp_path)
+    yield tmp_path
+    assert fingerprint(tmp_path) == before
+
+
+def test_local_start_is_refused(later):
+    with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
+        run(later)
+
+
+def test_commands_are_refused_before_ray_starts(later, monkeypatch):
+    monkeypatch.setattr("subprocess.Popen", lambda *_, **__: pytest.fail("a process was started"))
+    for command in (["up"], ["recover"], ["restore", str(later / "cold")]):
+        done = CliRunner().invoke(main, [*command, "--data", str(later)])
+        assert done.exit_code == 3, done.output
+        assert f"has format version {LATER}," in " ".join(done.output.split())
+
+
+def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
+    stores = current, later = [open_store(str(tmp_path / name)) for name in ("current", "cold")]
+    for store in stores:
+        marker.claim(store, marker.Marker("system"))
+    later_store(tmp_path)
+    before = fingerprint(tmp_path)
+    for attempt in (
+        lambda: open_archive(later.address, "system", "database"),
+        lambda: marker.claim(later, marker.Marker("system")),
+        lambda: copying.copy(later, current, print),
+        lambda: copying.copy(current, later, print),
+    ):
+        with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
+            attempt()
+    assert fingerprint(tmp_path) == before
+
+
+def test_later_journals_are_refused_even_if_the_directory_does_not_say_so(tmp_path):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(segment, "VERSION", 9)
+        run(tmp_path)
+    before = fingerprint(tmp_path / "followers")
+    with pytest.raises(UnsupportedVersion, match="version 9"):
+        run(tmp_path)
+    assert fingerprint(tmp_path / "followers") == before
+
+
+def test_later_catalogue_is_refused_even_if_the_directory_does_not_say_so(tmp_path):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(schema.migrate, "__defaults__", ((*schema.MIGRATIONS, ()),))
+        run(tmp_path)
+    with pytest.raises(UnsupportedVersion, match="The catalogue"):
+        run(tmp_path)
