@@ -160,7 +160,15 @@ def read(files: Files, directory: Path) -> Checkpoint | None:
 def encoded(checkpoint: Checkpoint) -> bytes:
     """The bytes of a checkpoint."""
     payload = msgspec.msgpack.encode(checkpoint)
-    return _HEAD.pack(_MAGIC, _VERSION, zlib.crc32(payload)) + payload
+    return _HEAD.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
+
+
+def _checksum(version: int, payload: bytes) -> int:
+    """Cover the version too, so that a damaged version byte does not pass for a later release.
+
+    The initial value is 0 for version 1, whose files have the plain CRC-32 of the payload.
+    """
+    return zlib.crc32(payload, version ^ 1)
 
 
 def decode(data: bytes) -> Checkpoint:
@@ -169,7 +177,7 @@ def decode(data: bytes) -> Checkpoint:
         raise Corrupt("a journal's checkpoint", "its head", f"{len(data)} bytes")
     magic, version, checksum = _HEAD.unpack_from(data)
     payload = data[_HEAD.size :]
-    if magic != _MAGIC or zlib.crc32(payload) != checksum:
+    if magic != _MAGIC or _checksum(version, payload) != checksum:
         raise Corrupt("a journal's checkpoint", "its head", "the checksum does not fit")
     check_stored("A journal checkpoint", version, _VERSION)
     try:

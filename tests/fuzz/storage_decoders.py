@@ -127,7 +127,8 @@ def _forged_segment_header(data: bytes) -> bytes:
 
 
 def _forged_checkpoint(data: bytes) -> bytes:
-    return data[:8].ljust(8, b"\0") + struct.pack(">I", zlib.crc32(data[12:])) + data[12:]
+    head = data[:8].ljust(8, b"\0")
+    return head + struct.pack(">I", zlib.crc32(data[12:], head[4] ^ 1)) + data[12:]
 
 
 def _forged_wal_header(data: bytes) -> bytes:

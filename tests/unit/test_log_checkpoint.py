@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,18 @@ def test_any_changed_or_missing_byte_is_damage(checkpoint: Checkpoint, data: st.
     for wrong in (encoded[:at], *([bytes(damaged)] if counts else [])):
         with pytest.raises(Corrupt):
             decode(wrong)
+
+
+def test_damaged_version_byte_is_damage_and_not_another_version() -> None:
+    _, encoded = written(Checkpoint(3, ()))
+    for version in set(range(256)) - {encoded[4]}:
+        with pytest.raises(Corrupt):
+            decode(encoded[:4] + bytes([version]) + encoded[5:])
+
+
+def test_version_1_keeps_its_bytes() -> None:
+    payload = b"\x92\x03\x90"
+    assert written(Checkpoint(3, ()))[1] == b"RLJC\x01\0\0\0" + zlib.crc32(payload).to_bytes(4) + payload
 
 
 @given(st.binary(max_size=200))
