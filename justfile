@@ -46,7 +46,7 @@ simulate-system *args:
 
 # every decoder of bytes from disk or network, fed with damage, e.g. `just fuzz 20000` (examples for each)
 fuzz examples="5000" *args:
-    RAYLITE_FUZZ={{examples}} uv run --locked --all-extras pytest tests/fuzz --timeout 3600 {{args}}
+    RAYLITE_FUZZ={{examples}} uv run --locked --all-extras pytest tests/fuzz --hypothesis-profile=random --timeout 3600 {{args}}
 
 # what grows with the number of databases: catalogue, routing, a lost region, in virtual time
 scale *args:

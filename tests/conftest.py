@@ -12,10 +12,12 @@ os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
 os.environ["RAY_USAGE_STATS_REPORT_URL"] = "disabled"
 
 # A deadline per example measures the machine's other work; pytest's time limit bounds a test that hangs.
-settings.register_profile("here", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-# In CI the same examples every time, so that a change that is red is red for everyone.
-settings.register_profile("ci", settings.get_profile("here"), derandomize=True, print_blob=True)
-settings.load_profile("ci" if os.environ.get("CI") else "here")
+settings.register_profile(
+    "random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False, print_blob=True
+)
+# Seeded by default, so that a developer's run tries the examples that CI tries.
+settings.register_profile("seeded", settings.get_profile("random"), derandomize=True)
+settings.load_profile("seeded")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
