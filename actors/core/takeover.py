@@ -84,6 +84,7 @@ class Takeover:
         self.expects_evidence = False
         self.required: Bookmark | None = None
         self._without_log: set[Member] = set()
+        self._ever_promised: set[Member] = set()
         self._restarted_at = -math.inf
         self._wait_until: float | None = None
         self._wait = _Wait.FOR_MEMBERS
@@ -130,6 +131,8 @@ class Takeover:
         """Takes a follower's answer; the one that makes a quorum returns what is adopted."""
         if self.adopted is not None:
             return None
+        if isinstance(reply, m.Promised):
+            self._ever_promised.add(member)
         match reply:
             case m.Refused():
                 self._refused(reply.epoch, now)
@@ -232,7 +235,11 @@ class Takeover:
                         self.epoch + least + int((most - least) * self._jitter),
                     )
             case _Wait.OVER:
-                return not self.is_blocked
+                if self._wait_until is None:
+                    self._wait_until = now + limits.RESTART_WAIT_SECONDS
+                # A member that promised in an earlier attempt is only slower, and may hold the longest log.
+                is_over = now >= self._wait_until or self._ever_promised.isdisjoint(self.awaited)
+                return is_over and not self.is_blocked
         return False
 
 

@@ -122,6 +122,16 @@ def test_takeover_after_a_restart_waits_for_late_followers():
     simulate(case)
 
 
+def test_takeover_that_gives_up_on_one_follower_still_uses_a_slow_one():
+    async def case(shop):
+        slow, _ = await shop.restore_one_disk()
+        shop.system.disks[shop.nodes[slow]].sync_seconds = 0.1
+        shop.start([slow])
+        assert await rows(shop.db) == list(range(1, 12))
+
+    simulate(case)
+
+
 def test_ordinary_failover_does_not_wait_for_absent_followers():
     async def case(shop):
         shop.restart({})
