@@ -454,13 +454,17 @@ class PrimaryCore:
     def _lost_entry(
         self, leader: Leader, peer_id: str, reply: m.Mismatch | m.Refused, now: float
     ) -> Bookmark | None:
-        """Return the follower's confirmed mark if this log lacks it and no newer primary can have written it."""
+        """Return the follower's confirmed mark if this log lacks it and no newer primary can have written it.
+
+        Entries that an operator gave up with `raylite recover` do not count.
+        """
         peer, mark = leader.peers.get(peer_id), reply.confirmed
         if peer is None or peer.member is None or mark is None or self.history is None:
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
         is_newest = reply.epoch == leader.epoch or leader.may_answer(now) or mark == peer.conflict
-        return mark if is_newest and not self.history.contains(mark) else None
+        is_lacking = not self.history.covers(mark) or self.history.contradicts(mark)
+        return mark if is_newest and is_lacking else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
         return take.Takeover(self.database, members, self.directory, jitter=jitter)

@@ -7,7 +7,7 @@ from contextlib import closing
 from copy import deepcopy
 
 import pytest
-from tests.simulation.system.test_promises import core_of, insert, insert_many, rows, used
+from tests.simulation.system.test_promises import core_of, give_up, insert, insert_many, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.archive import Archive
@@ -217,6 +217,25 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
         assert not await shop.problems(former)
 
     simulate(case)
+
+
+def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
+    async def case(shop):
+        *damaged, gone = shop.members
+        shop.system.bucket.error = Unreachable("the bucket", "it is down")
+        await insert(shop.db, 2)
+        await asyncio.sleep(1)
+        for one in damaged:
+            give_up(shop.system, one, shop.id)
+        shop.stop([gone])
+        shop.system.bucket.error = None
+        await shop.driver.around.call(REGISTRY, "recover", "shop", [gone], seconds=60)
+        assert await rows(shop.db) == [1]
+        shop.start([gone])
+        await asyncio.sleep(3 * limits.COLD_TRIM_SECONDS)
+        assert await shop.driver.around.call(PRIMARY, "replace_follower", damaged[0], seconds=60) == gone
+
+    simulate(case, COLD_TRIM_SECONDS=3.0, FORMER_SECONDS=600.0)
 
 
 def test_clone_leaves_the_cold_storage_of_the_original_alone():
