@@ -28,7 +28,9 @@ SUFFIX: Final = ".sql"
 _NESTED: Final = "migration.sql"
 """The file in each migration's own folder, as Prisma and Drizzle write them."""
 _DIGITS: Final = 4
-_FIRST_NUMBER: Final = re.compile(r"(\D*)(\d+)")
+_NUMBER: Final = re.compile(r"\d+")
+_NAME_MAX: Final = 255
+"""The longest file name, and so the longest number in one."""
 _CREATE_TABLE: Final = (
     f'CREATE TABLE IF NOT EXISTS "{TABLE}"('
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
@@ -142,10 +144,9 @@ def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
             yield path
 
 
-def _order(name: str) -> tuple[str, int, str]:
-    """Return a sort key that puts `9_b` before `10_a`, and `V9` before `V10`."""
-    found = _FIRST_NUMBER.match(name)
-    return (found[1], int(found[2]), name) if found else (name, 0, name)
+def _order(name: str) -> tuple[str, str]:
+    """Return a sort key that compares numbers by value: `9_b` comes before `10_a`, and `V1_9` before `V1_10`."""
+    return _NUMBER.sub(lambda number: number[0].zfill(_NAME_MAX), name), name
 
 
 def _stem(name: str) -> str:
@@ -197,5 +198,5 @@ def _write(migration: Migration, target: Path) -> None:
 def _next_number(folder: Path) -> int:
     """One more than the highest number that a name begins with."""
     names = [one.name for one in files(folder) if "/" not in _stem(one.name)]
-    numbers = (number for prefix, number, _ in map(_order, names) if not prefix)
+    numbers = (int(found[0]) for found in map(_NUMBER.match, names) if found)
     return max(numbers, default=0) + 1

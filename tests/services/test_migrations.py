@@ -220,6 +220,20 @@ def test_all_layouts_are_applied_once_in_numeric_order(migrate, tmp_path, capsys
     assert migrations.create(tmp_path, "f", NOW).name == "0011_f.sql"
 
 
+@pytest.mark.parametrize(
+    "ordered",
+    [
+        ["schema.sql", "schema2.sql", "schema10.sql"],
+        ["V1_9__a.sql", "V1_10__b.sql", "V2_1__c.sql"],
+        ["2026-9-30_a.sql", "2026-10-01_b.sql"],
+    ],
+)
+def test_names_sort_as_text_with_every_number_by_value(tmp_path, ordered):
+    for name in ordered:
+        (tmp_path / name).touch()
+    assert [one.name for one in migrations.files(tmp_path)] == ordered
+
+
 def test_other_sql_files_are_named_and_not_applied(migrate, capsys):
     others = ["1_a/down.sql", "archive/0_x/migration.sql", "2_b/migration.sql"]
     assert migrate("1_a/migration.sql", "2_b.sql", *others) == ["1_a/migration.sql", "2_b.sql"]
