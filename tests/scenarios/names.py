@@ -103,7 +103,7 @@ class Entries:
                 return tuple((int(epoch), int(first)) for epoch, first in pairs)
             case "base" | "start", _ if kind is not Bookmark:
                 return Base(self.places[text], members_of("a,b,c")) if text else None
-            case _ if kind is Bookmark:
+            case _ if kind in (Bookmark, Bookmark | None):
                 return self.places[text or "0/0"]
             case _ if kind is bool:
                 return text == "yes"

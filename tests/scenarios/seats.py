@@ -19,7 +19,7 @@ Effect = follower.Effect | replica.Effect | primary.Effect
 GIVEN = {
     "at": "0/0", "confirmed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
     "jitter": "0", "window": "800", "append": "800", "inflight": "800", "ahead": "0",
-    "wrote": "no", "mark": "0/0", "until": "5", "since": "no",
+    "wrote": "no", "mark": "0/0", "until": "5", "since": "no", "recovered": "no",
 }  # fmt: skip
 
 
@@ -37,7 +37,10 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
             founded = None if given["members"] == "none" else members
             held = HeldLog(LogIndex(origin(DATABASE), founded, entries.path(given["at"])), confirmed)
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
-            return follower.FollowerLog(DATABASE, incarnation, held, promised=promised, started=now)
+            recovered = given["recovered"] == "yes"
+            return follower.FollowerLog(
+                DATABASE, incarnation, held, promised=promised, recovered=recovered, started=now
+            )
         case "replica":
             return replica.ReplicaLog(DATABASE, at, epoch)
         case _:

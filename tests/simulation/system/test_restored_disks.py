@@ -15,7 +15,7 @@ from raylite.actors.cold.retention import Retention
 from raylite.actors.core import messages as m
 from raylite.actors.core.piece import EntryWriter
 from raylite.policies import limits
-from raylite.policies.errors import Unreachable
+from raylite.policies.errors import NotPrimary, Unreachable
 from raylite.policies.system import REGISTRY
 from raylite.router.client.resolution import resolve
 
@@ -203,6 +203,16 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
     simulate(case)
 
 
+def test_primary_without_a_lease_resolves_nothing():
+    async def case(shop):
+        shop.stop(shop.members[:3])
+        await asyncio.sleep(limits.LEASE_SECONDS)
+        with pytest.raises(NotPrimary):
+            await shop.driver.around.call(PRIMARY, "resolve_followers", (), seconds=60)
+
+    simulate(case)
+
+
 def test_replaced_follower_keeps_and_reports_lost_writes():
     async def case(shop):
         former, _ = await shop.restore_one_disk()
@@ -293,9 +303,12 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
     simulate(case, COLD_TRIM_SECONDS=3.0)
 
 
-def test_running_primary_notices_a_foreign_segment_before_its_next_upload():
+@pytest.mark.parametrize("after_a_gap", [False, True])
+def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_a_gap):
     async def case(shop):
         end = core_of(shop.system).confirmed
+        if after_a_gap:
+            end = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty().place
         entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty()
         Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
         await insert(shop.db, 2)
