@@ -28,6 +28,9 @@ _REFERENCES: Final = """
     SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
     WHERE child.type = 'table'
 """
+_IS_PARENT: Final = f"""
+    {_REFERENCES} AND key."table" = {{name}} COLLATE NOCASE AND {{name}} IN ({_TABLES}) LIMIT 1
+"""
 _VIOLATION: Final = "FOREIGN KEY constraint failed"
 
 
@@ -43,6 +46,8 @@ class FileTransaction:
         self._intercepted: Pragma | str | None = None
         self._awaits_commit = self._keys_suspended = False
         self._needs_check = False
+        self._was_switched_off = self._drop_suspends_keys = False
+        self._dropped_table: str | None = None
         self._initial_tables: set[str] = set()
         self._changed_tables: set[str] = set()
 
@@ -61,6 +66,8 @@ class FileTransaction:
         name = (first or "").lower()
         if action in _WRITES:
             self._changed_tables.add(name)
+            if action == apsw.SQLITE_DROP_TABLE:
+                self._dropped_table = first
         elif action == apsw.SQLITE_ALTER_TABLE:
             self._changed_tables.add((second or "").lower())
         elif action == apsw.SQLITE_TRANSACTION and first != "ROLLBACK":
@@ -75,6 +82,10 @@ class FileTransaction:
         """Carry out the statement that was just compiled, if it was intercepted."""
         self._needs_check = self._needs_check or self._has_violation()
         statement, self._intercepted = self._intercepted, None
+        # BEGIN changes no row, and switching keys would make SQLite compile, and so report, it twice.
+        if self._drop_suspends_keys and statement != "BEGIN":
+            self._drop_suspends_keys = False
+            enforce_foreign_keys(self._connection, True)
         if isinstance(statement, Pragma):
             self._apply_pragma(statement)
         elif statement is not None and not cursor.is_explain:
@@ -84,6 +95,9 @@ class FileTransaction:
                 )
             self._awaits_commit = statement == "BEGIN"
             self._resume_keys()
+        dropped, self._dropped_table = self._dropped_table, None
+        if dropped is not None and not cursor.is_explain:
+            self._protect_child_rows(dropped)
 
     def commit(self) -> None:
         """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
@@ -100,6 +114,7 @@ class FileTransaction:
         if pragma.value is None:
             return
         wanted = is_on(pragma.value)
+        self._was_switched_off |= pragma.name == FOREIGN_KEYS and not wanted
         if pragma.name == DEFER_FOREIGN_KEYS:
             self._own.once(f"PRAGMA {DEFER_FOREIGN_KEYS}={wanted}")
         elif wanted == enforces_foreign_keys(self._connection):
@@ -112,6 +127,19 @@ class FileTransaction:
         else:
             # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
             self._keys_suspended = True
+            enforce_foreign_keys(self._connection, False)
+
+    def _protect_child_rows(self, table: str) -> None:
+        """Suspend foreign keys for the DROP TABLE of a parent, if the file has switched them off before.
+
+        Such a file rebuilds tables. Drizzle switches keys on again after the first of several rebuilds, and the
+        later ones would delete their child rows. A drop that is no rebuild leaves orphans, and fails the check.
+        """
+        if not (self._was_switched_off and enforces_foreign_keys(self._connection)):
+            return
+        # SQLite reports a drop again when keys are switched. That report arrives here after the table is gone.
+        if self._own.once(_IS_PARENT.format(name=apsw.format_sql_value(table))):
+            self._drop_suspends_keys = self._needs_check = True
             enforce_foreign_keys(self._connection, False)
 
     def _resume_keys(self) -> None:

@@ -154,6 +154,32 @@ def test_off_after_begin_keeps_child_rows_but_commits_no_orphan(database, run, p
     assert orders(database) == [3]
 
 
+@pytest.mark.parametrize("path", FILES)
+@pytest.mark.parametrize(
+    "rest",
+    [
+        REBUILD,
+        REBUILD + REBUILD.replace("DROP TABLE users;", "DROP TABLE IF EXISTS USERS; BEGIN;") + "COMMIT;",
+        f"BEGIN; {REBUILD} COMMIT;",
+        "EXPLAIN DROP TABLE users;",
+    ],
+)
+def test_rebuild_after_keys_are_switched_on_again_keeps_child_rows(database, run, path, rest):
+    """Drizzle switches keys on after the first of several rebuilds."""
+    run(path, OFF + ON + rest + DELETE)
+    assert orders(database) == [2, 3]
+
+
+def test_only_the_drop_runs_without_foreign_keys(database, run):
+    other = "CREATE TABLE a (id PRIMARY KEY); CREATE TABLE b (id REFERENCES a);"
+    run("migration", f"{OFF} {ON} {other} DROP TABLE a; {DELETE} {DELETE} DROP TABLE b;")
+    assert orders(database) == [3]
+    with pytest.raises(ConstraintError, match="orders' has no parent in 'users'"):
+        run("migration", f"{OFF} {ON} DROP TABLE users;")
+    run("migration", "DROP TABLE users;")
+    assert orders(database) == []
+
+
 @pytest.mark.parametrize("path", ["transaction", "transaction batch"])
 def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
     script = DELETE + OFF + REBUILD
