@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,7 +22,12 @@ class _FileOrDash(click.Path):
         self._stream = stream
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return self._stream if value == "-" else super().convert(value, param, ctx)
+        if value != "-":
+            return super().convert(value, param, ctx)
+        # The descriptor of a stream that was closed at the start belongs to some other file or socket later.
+        if (sys.stdin if self._stream == STDIN else sys.stdout) is None:
+            self.fail(f"{self._stream} is closed", param, ctx)
+        return self._stream
 
 
 INPUT: Final = _FileOrDash(STDIN, exists=True)

@@ -4,14 +4,16 @@ import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from unittest.mock import patch
 
+import click
 import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.policies import limits
 from raylite.policies.errors import Interrupted, LimitExceeded, ParameterError, Unavailable
-from raylite.router.cli.files import OUTPUT
+from raylite.router.cli.files import INPUT, OUTPUT
 
 SQL = b"CREATE TABLE t(a);\nINSERT INTO t VALUES(1);\n"
 
@@ -69,6 +71,12 @@ def test_export_and_import_through_a_named_pipe(shop, fifo, kind):
     assert rows(copy) == rows(shop)
     assert (imported.path, imported.size) == (str(fifo), exporting.result().size)
     assert fifo.is_fifo()
+
+
+@pytest.mark.parametrize(("stream", "argument"), [("stdin", INPUT), ("stdout", OUTPUT)])
+def test_dash_is_refused_for_a_closed_stream(stream, argument):
+    with patch(f"sys.{stream}", None), pytest.raises(click.BadParameter, match=f"{stream} is closed"):
+        argument.convert("-", None, None)
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdin"])
