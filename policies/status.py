@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+BLOCKED: Final = "blocked"
+"""The state of a primary that does not open because its followers lack a confirmed entry."""
 
 
 class Work(msgspec.Struct):

@@ -24,7 +24,7 @@ from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.quorum import majority
-from raylite.policies.status import ActorStatus, Verified, Work
+from raylite.policies.status import BLOCKED, ActorStatus, Verified, Work
 
 
 class Duties:
@@ -81,7 +81,7 @@ def reign_status(
         "primary",
         region,
         os.getpid(),
-        reign.phase.name.lower().replace("_", " ") if reign else "claiming its directory",
+        _state(reign),
         reign.epoch if reign else 0,
         str(leader.confirmed) if leader else "",
         None,
@@ -95,6 +95,12 @@ def reign_status(
         members=tuple(one.follower for one in leader.members.current) if leader and knows else (),
         work=work,
     )
+
+
+def _state(core: PrimaryCore | None) -> str:
+    if core is None:
+        return "claiming its directory"
+    return BLOCKED if core.takeover.is_blocked else core.phase.name.lower().replace("_", " ")
 
 
 def _takeover_problem(core: PrimaryCore | None) -> str:

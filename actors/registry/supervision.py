@@ -19,6 +19,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, may_agree
+from raylite.policies.status import BLOCKED
 from raylite.policies.system import PrimaryConfig, primary_name, replica_name
 
 ConfigOf = Callable[[DatabaseEntry], PrimaryConfig]
@@ -117,10 +118,16 @@ class Supervision:
         return True
 
     async def _is_on_its_way(self, actor: str, there: Whereabouts) -> bool:
-        """Whether it is being started, or has yet to open, and that for less than a start may take."""
-        if not there.starting and await self._state(actor) in (*SETTLED, None):
-            self._starting.pop(actor, None)
-            return False
+        """Whether it is being started, or has yet to open, and that for less than a start may take.
+
+        A blocked primary has no time limit. Its node may hold the only evidence of a missing write, and a primary on
+        another node would open the database without that write.
+        """
+        if not there.starting:
+            state = await self._state(actor)
+            if state in (*SETTLED, BLOCKED, None):
+                self._starting.pop(actor, None)
+                return state == BLOCKED
         now = self._clock()
         since, seen = self._starting.get(actor, (now, now))
         if now - seen > limits.START_SECONDS:  # that was an earlier start

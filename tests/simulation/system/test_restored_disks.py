@@ -14,8 +14,9 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import Retention
 from raylite.actors.core import messages as m
 from raylite.actors.core.piece import EntryWriter
+from raylite.actors.registry import removal
 from raylite.policies import limits
-from raylite.policies.errors import NotPrimary, Unreachable
+from raylite.policies.errors import Error, NotPrimary, Unreachable
 from raylite.policies.system import REGISTRY
 from raylite.router.client.resolution import resolve
 
@@ -158,6 +159,25 @@ def test_database_stays_closed_while_a_confirmed_entry_is_missing(evidence):
     simulate(case)
 
 
+def test_closed_database_is_not_moved_away_from_the_only_evidence():
+    async def case(shop):
+        late = await shop.restore_one_disk(evidence="copy")
+        node = shop.system.actors[PRIMARY].node.name
+        for copies in shop.system.directory.glob(f"*/databases/{shop.id}"):
+            if copies.parent.parent.name != node:
+                shutil.rmtree(copies)
+        for name in [one for one in shop.system.actors if one.startswith("replica:")]:
+            shop.system.end(name)
+        for _ in range(4):  # each attempt reports the primary as missing for 30 s
+            with pytest.raises(Error):
+                await rows(shop.db)
+        assert "not opening, to prevent data loss" in await shop.problems()
+        shop.start(late[:1])
+        assert await rows(shop.db) == list(range(1, 12))
+
+    simulate(case)
+
+
 def test_operator_can_open_a_database_without_a_confirmed_entry():
     async def case(shop):
         await shop.restore_one_disk(evidence="cold storage")
@@ -259,11 +279,14 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
 
         sweep, swept = Retention.sweep, []
         Retention.sweep = lambda self: swept.append(self) or sweep(self)
+        removal.settled = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))
+            shop.system.actors[PRIMARY].service.archiving._uploader.gap.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "this log never had it" in await shop.problems()
+            assert "deleted databases stay in cold storage" in await shop.problems(REGISTRY)
         assert shop.objects() == objects
         assert not swept
 
