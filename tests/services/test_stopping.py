@@ -5,16 +5,22 @@ import os
 import threading
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 from tests.services.local_system import LocalSystem
 
+from raylite.actors.core.peers import Ship
+from raylite.actors.core.piece import EntryWriter, Span, decode_header
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.primary.relay import Outbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
+from raylite.policies.bookmark import origin
 
 
 def run(directory, case):
@@ -112,6 +118,27 @@ def test_stop_during_start_waits_and_leaves_no_file_open(tmp_path, monkeypatch, 
         assert not [path for path in open_files() - before if path.is_relative_to(tmp_path)]
 
     run(tmp_path, case)
+
+
+def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
+    pause = Pause(monkeypatch, Span, "load")
+    start = origin("shop")
+    made = EntryWriter(1, start, 0, lambda: 0).empty()
+    made = msgspec.structs.replace(made, source=Span(decode_header(made.source)[0], (), (), bytes))
+    window = SimpleNamespace(first=0, run=lambda *_: [made], piece=lambda _: made, place=lambda _: start)
+
+    async def main():
+        tasks = []
+        outbox = Outbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
+        outbox.ship(Ship("follower:0", 1, start, 0, 1, made.place, start))
+        assert await asyncio.to_thread(pause.reached.wait, 30)
+        tasks[0].cancel()
+        _, pending = await asyncio.wait(tasks, timeout=0.05)
+        pause.resume.set()
+        await asyncio.wait(tasks)
+        assert pending
+
+    asyncio.run(main())
 
 
 def test_stopped_service_runs_no_new_task_and_can_be_stopped_again(tmp_path):
