@@ -176,7 +176,8 @@ class Drill:
     async def run(self) -> None:
         """One after the other, for ever. After one that failed the next is due as if it had not been."""
         if self._last is None:  # spread, so that many databases do not do it at once
-            before = limits.DRILL_SECONDS * machine.here.random()
+            # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
+            before = 0.8 * limits.DRILL_SECONDS * machine.here.random()
             with contextlib.suppress(Error):
                 await self._keep(_Note(self._clock() - before, None))
         while True:

@@ -10,6 +10,7 @@ from tests.services.test_archiving import ColdSystem, says, until
 from tests.services.test_forks import run
 from tests.services.test_trimming import restarted
 
+from raylite.actors import machine
 from raylite.actors.primary.duties import Drill
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
@@ -114,6 +115,21 @@ def test_a_drill_that_fails_says_so_and_is_tried_again_before_long(
     asyncio.run(main())
     assert problems[0] == problems[2] == ""
     assert "could not be verified: cold storage" in problems[1]
+
+
+@pytest.mark.parametrize("draws", [(0.999, 0.0), (0.999, 0.999), (0.0, 0.0), (0.0, 0.999)])
+def test_first_drill_is_due_within_a_day_but_not_at_the_start(tmp_path, monkeypatch, draws):
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(machine.here, "random", iter(draws).__next__)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(Drill(None, tmp_path / "drill", lambda: 1e6).run())
+    assert 3600 <= pauses[0] <= 86_400
 
 
 def test_a_note_that_cannot_be_read_is_none(tmp_path: Path) -> None:
