@@ -23,6 +23,7 @@ from tests.simulation.system.workload import (
 )
 
 from raylite.actors.core import messages as m
+from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.system import primary_name
 
@@ -66,6 +67,9 @@ async def everything(system: System) -> Report:
         steps.append("replaces followers")  # there is no change to be cut without one
     if rests:
         system.settings = msgspec.structs.replace(system.settings, hibernate_seconds=3.0)
+    # A database that wakes after several followers restarted waits for the absent ones. No kinds means kills.
+    kills_followers = "follower killed" in kinds or not kinds
+    takeover_seconds = limits.RESTART_WAIT_SECONDS if rests and kills_followers else 0.0
     ledgers = [Ledger("shop")] + [Ledger("stock")] * ("two databases" in steps)
     numbers = count(1)
 
@@ -83,7 +87,15 @@ async def everything(system: System) -> Report:
             use(
                 f"user of {ledger.name}",
                 "weur",
-                partial(use_sessions, ledger=ledger, numbers=iter(mine), chance=chosen, rest=rest, calm=calm),
+                partial(
+                    use_sessions,
+                    ledger=ledger,
+                    numbers=iter(mine),
+                    chance=chosen,
+                    rest=rest,
+                    calm=calm,
+                    takeover_seconds=takeover_seconds,
+                ),
             )
         if "travels" in steps:
             use(

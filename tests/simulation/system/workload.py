@@ -70,13 +70,21 @@ async def prepared(driver: Driver, name: str) -> AsyncDatabase:
 
 
 async def use_sessions(
-    driver: Driver, ledger: Ledger, numbers: Iterator[int], chance: Random, rest: float, *, calm: bool
+    driver: Driver,
+    ledger: Ledger,
+    numbers: Iterator[int],
+    chance: Random,
+    rest: float,
+    *,
+    calm: bool,
+    takeover_seconds: float = 0.0,
 ) -> None:
     """Writes and reads in sessions that wander between regions. rest: now and then nobody asks for so long.
 
     calm: nothing happens that may keep a query from being answered soon; else some writes have too little time.
+    takeover_seconds: how much longer a query of a calm run may take, because a takeover waits for followers.
     """
-    seconds = CALM_SECONDS if calm else 10.0
+    seconds = CALM_SECONDS + takeover_seconds if calm else 10.0
 
     async def write(session: AsyncSession, both: list[int]) -> None:
         insert = session.prepare("INSERT INTO t VALUES (?)")
