@@ -25,7 +25,7 @@ NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
 _MULTI_NODE_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
 _LOOPBACK_ALIAS = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
-"""The `ray` command, with `without_usage_stats` applied."""
+"""The `ray` command, with `adjusted_commands` applied."""
 
 
 def node_ip() -> str:
@@ -97,20 +97,32 @@ def as_ray_resolves(address: str) -> str:
     return str(services.canonicalize_bootstrap_address(address))
 
 
-@contextmanager
-def without_usage_stats() -> Generator[None]:
-    """Run the dashboard of a head node that this process starts inside the block through `ray_dashboard.py`.
+def _without_usage_stats(command: list[str]) -> list[str]:
+    """Run the dashboard through `ray_dashboard.py`. Ray starts that process even with `include_dashboard=False`."""
+    script = next(index for index, part in enumerate(command) if part.endswith("dashboard.py"))
+    launcher = str(Path(__file__).with_name("ray_dashboard.py"))
+    # -P keeps the launcher's folder off sys.path, where its modules could shadow others.
+    return [command[0], "-P", *command[1:script], launcher, *command[script:]]
 
-    Ray starts that process even with `include_dashboard=False`.
-    """
+
+def _discoverable(command: list[str]) -> list[str]:
+    """Give the raylet the `joinable` address of its head, because `ray.init("auto")` reads it from that command."""
+    if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
+        return command  # certificates name the usual spelling
+    usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK, _LOOPBACK_ALIAS))
+    return [part.replace(usual, alias) for part in command]
+
+
+@contextmanager
+def adjusted_commands() -> Generator[None]:
+    """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
     start = services.start_ray_process
 
     def start_process(command: list[str], process_type: str, *args: object, **options: object) -> object:
         if process_type == constants.PROCESS_TYPE_DASHBOARD:
-            script = next(index for index, part in enumerate(command) if part.endswith("dashboard.py"))
-            launcher = str(Path(__file__).with_name("ray_dashboard.py"))
-            # -P keeps the launcher's folder off sys.path, where its modules could shadow others.
-            command = [command[0], "-P", *command[1:script], launcher, *command[script:]]
+            command = _without_usage_stats(command)
+        elif process_type == constants.PROCESS_TYPE_RAYLET:
+            command = _discoverable(command)
         return start(command, process_type, *args, **options)
 
     services.start_ray_process = start_process
@@ -122,5 +134,5 @@ def without_usage_stats() -> Generator[None]:
 
 def main() -> None:
     """Run Ray's command line."""
-    with without_usage_stats():
+    with adjusted_commands():
         importlib.import_module("ray.scripts.scripts").main()

@@ -137,7 +137,7 @@ def start_ray(address: str) -> None:
         os.environ.setdefault(name, value)
     if address == "local":
         ip = ray_node.node_ip()
-        with ray_node.listening_on(ip), ray_node.without_usage_stats():
+        with ray_node.listening_on(ip), ray_node.adjusted_commands():
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
     elif ray_node.is_published_loopback(address) or _is_loopback_only(address):
         with ray_node.listening_on(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name

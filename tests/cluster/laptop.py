@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import ray  # before raylite, as in a program that uses both
+from ray._private import services
 from tests.cluster.cold_reading import cold_rows
 
 import raylite
@@ -46,6 +47,8 @@ def check_node(dashboard):
         with opener.open(f"{dashboard}/{page}", timeout=60) as response:
             assert expected in response.read(), page
     assert ray.get(ray.remote(lambda: os.path.expanduser("~")).remote()) == os.environ["HOME"]
+    found = services.canonicalize_bootstrap_address("auto")
+    assert found == nodes.address(), f'ray.init("auto") would try {found}'
 
 
 def create():

@@ -38,7 +38,7 @@ class SeveralNodes:
         self._environment.setenv("RAY_worker_niceness", "0")
         nodes.reread_token()
         self._ray: Any = RayNodes()
-        with ray_node.without_usage_stats():
+        with ray_node.adjusted_commands():
             for name in order:
                 self.add(name)
         self._ray.wait_for_nodes()

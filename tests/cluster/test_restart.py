@@ -164,7 +164,7 @@ from raylite.actors.cluster import ray_node, system
 def interrupted(*_):
     raise KeyboardInterrupt
 
-with ray_node.listening_on(ray_node.LOOPBACK), ray_node.without_usage_stats():
+with ray_node.listening_on(ray_node.LOOPBACK), ray_node.adjusted_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 found, system._found_registry = system._found_registry, interrupted
 with contextlib.suppress(KeyboardInterrupt):

@@ -66,6 +66,20 @@ def test_dashboard_of_an_embedded_node_sends_no_request(tmp_path, monkeypatch):
     assert runs.pop() == {"metadata": 3, "reports": 1, "argv": ["--port=1"]}, "Ray alone calls the mock"
 
 
+@pytest.mark.parametrize(
+    ("host", "tls", "shown"),
+    [("127.0.0.1", "0", "127.0.0.01"), ("127.0.0.1", "1", "127.0.0.1"), (OUTWARD, "0", OUTWARD)],
+)
+def test_raylet_shows_an_address_that_drivers_can_join(monkeypatch, host, tls, shown):
+    def command(host):
+        return ["raylet", f"--gcs-address={host}:1", f"--worker=python --gcs-address={host}:1 --ip=127.0.0.1"]
+
+    monkeypatch.setenv("RAY_USE_TLS", tls)
+    monkeypatch.setattr(services, "start_ray_process", lambda command, _: command)
+    with ray_node.adjusted_commands():
+        assert services.start_ray_process(command(host), ray_constants.PROCESS_TYPE_RAYLET) == command(shown)
+
+
 def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
     monkeypatch.delenv(ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR, raising=False)
     seen = []

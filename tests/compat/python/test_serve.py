@@ -19,6 +19,7 @@ import pytest
 
 import raylite
 from raylite import http
+from raylite.actors.cluster import nodes
 from raylite.policies.tokens import Scope
 from raylite.router.client.background import background
 from raylite.router.gateway import tokens
@@ -64,8 +65,7 @@ def test_d1s_protocols_as_a_deployment(serve: Any, url: str, database: raylite.D
 
 
 def test_the_example_counts(serve: Any, url: str, system: Path, database: raylite.Database) -> None:
-    address: str = importlib.import_module("ray").get_runtime_context().gcs_address
-    around = {**os.environ, "RAYLITE_DATA": str(system), "RAY_ADDRESS": address}
+    around = {**os.environ, "RAYLITE_DATA": str(system), "RAY_ADDRESS": nodes.address()}
     line = [sys.executable, str(EXAMPLES / "serve_app.py"), f"{database.name}-counters"]
     process = subprocess.Popen(line, env=around, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
