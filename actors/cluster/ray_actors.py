@@ -27,6 +27,7 @@ from raylite.actors.stream.codec import Payload, decode_payload, encode_payload,
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.limits import SPARE_PROCESS_SECONDS
+from raylite.policies.metrics import METRICS
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.system import NAMESPACE, Settings
 from raylite.policies.transfer import TransferReply, TransferRequest
@@ -133,7 +134,7 @@ _gauges: dict[str, Any] = {}
 def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     """What a metric is now, which Ray exports as `ray_NAME`; always with the same tags."""
     if name not in _gauges:
-        _gauges[name] = Gauge(name, tag_keys=tuple(tags))
+        _gauges[name] = Gauge(name, METRICS[name].meaning, tag_keys=tuple(tags))
     _gauges[name].set(value, tags)
 
 

@@ -1,0 +1,53 @@
+"""The metrics that actors report to Ray. Ray's Prometheus endpoints export each with the prefix `ray_`."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Described(NamedTuple):
+    """Which actors report a metric, and what it measures."""
+
+    roles: str
+    meaning: str
+
+
+_COPIES: Final = "primary, replica"
+_LATENCY: Final = "latency of successful queries, from arrival to response, including the quorum wait"
+
+METRICS: Final = {
+    "raylite_queries_total": Described(_COPIES, "Queries that ran, including those that failed as invalid."),
+    "raylite_errors_total": Described(_COPIES, "Queries that failed as invalid, such as for a SQL error."),
+    "raylite_refused_total": Described(
+        _COPIES,
+        "Attempts that could not run or have an unknown outcome. Not part of `raylite_queries_total`.",
+    ),
+    "raylite_rows_read_total": Described(_COPIES, "Estimated rows read. The count can differ from D1's."),
+    "raylite_rows_written_total": Described(
+        _COPIES, "Estimated rows written. The count can differ from D1's."
+    ),
+    "raylite_query_seconds_bucket": Described(_COPIES, f"Histogram of the {_LATENCY}."),
+    "raylite_query_seconds_sum": Described(_COPIES, f"Total {_LATENCY}."),
+    "raylite_query_seconds_count": Described(_COPIES, "Successful queries."),
+    "raylite_queries_under_way": Described(_COPIES, "Queries in flight."),
+    "raylite_wal_bytes": Described(_COPIES, "Size of the SQLite write-ahead log."),
+    "raylite_writes_total": Described("primary", "Committed writes."),
+    "raylite_quorum_seconds_total": Described(
+        "primary", "Total time that writes waited for a quorum after SQLite ran them."
+    ),
+    "raylite_database_bytes": Described("primary", "Size of the database."),
+    "raylite_epoch": Described("primary", "The current epoch. It increases with each failover."),
+    "raylite_followers_missing": Described(
+        "primary", "Additional followers needed for a quorum. 0 while the database has one."
+    ),
+    "raylite_cold_verified_age_seconds": Described(
+        "primary", "Time since a test restore from cold storage was compared with the database."
+    ),
+    "raylite_confirm_lag_seconds": Described(
+        "replica", "Replication lag: the age of the latest write when the replica made it visible."
+    ),
+    "raylite_follower_databases": Described("follower", "Databases whose logs the follower stores."),
+    "raylite_syncs_total": Described("follower", "Journal fsyncs."),
+    "raylite_sync_seconds_total": Described("follower", "Total time spent in journal fsyncs."),
+    "raylite_problems": Described("all", "Problems that `raylite status` reports for the actor."),
+}
