@@ -533,12 +533,12 @@ class Engine:
             done.clear()
             return error
         if self._commits.settle():
-            kept = "the rows before the one that failed stay, as OR FAIL asks"
+            kept = "The rows written before the failing row were committed, as OR FAIL specifies."
         elif any(one.changed for one in done):
-            kept = f"it is number {len(done) + 1}, those before it stay applied"
+            kept = f"Statement {len(done) + 1} failed. The statements before it were committed."
         else:
             return error
-        return PartlyApplied(type(error).__name__, str(error), kept)
+        return PartlyApplied(type(error).__name__, error.summary, kept)
 
     def _clean_up(self) -> None:
         """Ends what the failed query left open, and makes SQLite report a commit that its failure hid."""

@@ -1,11 +1,7 @@
-"""Every error that raylite raises, in one tree rooted at `Error`.
+"""Every error that raylite raises. Programs import them from `raylite.errors`.
 
-Six branches say whose turn it is: the caller's fault (`Invalid`), try again or elsewhere (`Unavailable`), a part
-stays (`PartlyApplied`), all stays but what it answered is gone (`OutcomeNotKept`), nobody can say (`OutcomeUnknown`),
-and damage (`Corrupt`, the actor stops).
-`may_have_applied` says whether a write that got this error can have taken effect.
-Errors cross actors and connections: every field is positional, so they pickle, and
-`encode`/`decode` carry them over a wire that has no pickle.
+Errors cross processes, so all their fields are positional and they pickle. `encode` and `decode` carry them over
+connections that do not use pickle.
 """
 
 from __future__ import annotations

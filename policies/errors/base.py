@@ -1,4 +1,4 @@
-"""The root of all errors, and how errors cross a wire that has no pickle."""
+"""The base class of all errors, and their encoding for connections that do not use pickle."""
 
 from __future__ import annotations
 
@@ -6,13 +6,43 @@ from typing import ClassVar
 
 
 class Error(Exception):
-    """Root of the tree. Its text says what happened, whether a write applied, and what to do."""
+    """The base class of all raylite errors.
+
+    A message has up to three parts: what happened, whether a write can have taken effect, and what to do.
+
+    Attributes:
+        may_have_applied: True if the failed call can have changed the database. Do not retry such a call blindly.
+        http_status: The HTTP status code that corresponds to this error.
+        summary: The part of the message that says what happened.
+        outcome: The part of the message that says whether a write took effect.
+        advice: The part of the message that says what to do.
+    """
 
     http_status: ClassVar[int] = 500
     may_have_applied: ClassVar[bool] = False
+    outcome: str = ""
+    advice: str = ""
 
     def __init__(self, *fields: str | int | float) -> None:
         super().__init__(*fields)
+
+    @property
+    def summary(self) -> str:
+        """What happened, without the outcome or advice. Use it to quote this error as the cause of another."""
+        return self._describe()
+
+    def _describe(self) -> str:
+        return super().__str__()
+
+    def __str__(self) -> str:
+        rest = [part for part in (self.outcome, self.advice) if part]
+        return " ".join([f"{self.summary.removesuffix('.')}.", *rest]) if rest else self.summary
+
+    def _advise(self, advice: str) -> None:
+        """Replace the class's default advice. It becomes the last field, so that it travels with the error."""
+        if advice:
+            self.advice = advice
+            self.args = (*self.args, advice)
 
 
 def _tree(root: type[Error]) -> dict[str, type[Error]]:
@@ -23,19 +53,20 @@ def _tree(root: type[Error]) -> dict[str, type[Error]]:
 
 
 def encode(error: Error) -> tuple[str, tuple[str | int | float, ...]]:
-    """Class name and fields of an error, for a wire without pickle."""
+    """Return the class name and fields of an error."""
     return type(error).__name__, error.args
 
 
 def decode(name: str, fields: tuple[str | int | float, ...]) -> Error:
-    """The error that `encode` took apart; an unknown class becomes a plain `Error` with its fields.
+    """Rebuild an error from the result of `encode`. An unknown class becomes a plain `Error`.
 
-    Raises TypeError if the fields are not those of the class, so that its text cannot be made of them.
+    Raises:
+        TypeError: The fields do not match the class, so the message cannot be formatted.
     """
     kind = _tree(Error).get(name)
     error = Error(name, *fields) if kind is None else kind(*fields)
     try:
         str(error)
-    except ValueError as reason:
-        raise TypeError(f"the fields of {name}: {reason}") from reason
+    except (ValueError, AttributeError) as reason:
+        raise TypeError(f"invalid fields for {name}: {reason}") from reason
     return error

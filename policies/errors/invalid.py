@@ -1,166 +1,245 @@
-"""The caller's fault: the same call fails again. Nothing was applied."""
+"""Errors for invalid requests. Nothing was applied, and a retry fails in the same way."""
 
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error
 
+_NOT_APPLIED = "Nothing was applied."
+
 
 class Invalid(Error):
-    """The caller's fault: the same call fails again. Nothing was applied."""
+    """The request is invalid. Nothing was applied, and a retry fails in the same way."""
 
     http_status = 400
 
 
 class StatementError(Invalid):
-    """SQLite refused a statement. Fields: message, extended result code, offset in the SQL (-1: unknown)."""
+    """SQLite rejected a statement, for example for a syntax error or a missing table.
+
+    Attributes:
+        message: SQLite's error message.
+        code: SQLite's extended result code.
+        offset: The position of the error in the SQL, or -1 if SQLite gave none.
+    """
+
+    outcome = _NOT_APPLIED
 
     def __init__(self, message: str, code: int = 1, offset: int = -1) -> None:
         super().__init__(message, code, offset)
         self.message, self.code, self.offset = message, code, offset
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         at = f" at offset {self.offset}" if self.offset >= 0 else ""
-        return f"{self.message}{at} (SQLite result {self.code}). Nothing was applied."
+        return f"{self.message}{at} (SQLite error code {self.code})"
 
 
 class ConstraintError(StatementError):
-    """A constraint refused the write; fields as `StatementError`. The transaction was rolled back whole."""
+    """A write violated a constraint, such as UNIQUE or FOREIGN KEY. The statement or batch was rolled back."""
 
     http_status = 409
 
 
 class NotAllowed(Invalid):
-    """A statement that reaches outside its database, a transaction by hand, or a store that refuses us.
+    """raylite does not permit the operation, such as `ATTACH` or a write to a past state, or a store denied access.
 
-    Fields: what, what to do instead.
+    Attributes:
+        what: The operation.
+        instead: What to do instead.
     """
+
+    outcome = _NOT_APPLIED
 
     def __init__(self, what: str, instead: str) -> None:
         super().__init__(what, instead)
-        self.what, self.instead = what, instead
+        self.what, self.instead, self.advice = what, instead, instead
 
-    def __str__(self) -> str:
-        return f"{self.what} is not allowed. Nothing was applied. {self.instead}"
+    def _describe(self) -> str:
+        return f"{self.what} is not allowed"
 
 
 class ParameterError(Invalid):
-    """Parameters that do not fit the statement. Field: message."""
+    """An argument is invalid, or the bound values do not match the statement's parameters.
 
-    def __init__(self, message: str) -> None:
+    Attributes:
+        message: What is wrong with the argument.
+    """
+
+    outcome = _NOT_APPLIED
+
+    def __init__(self, message: str, advice: str = "") -> None:
         super().__init__(message)
         self.message = message
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"{self.message}. Nothing was applied."
+    def _describe(self) -> str:
+        return self.message
 
 
 class LimitExceeded(Invalid):
-    """A size or time limit. Fields: what, size, limit, unit."""
+    """A request exceeded a size or time limit.
+
+    Attributes:
+        what: The thing that was too large or too slow.
+        size: Its size or duration.
+        limit: The largest permitted value.
+        unit: The unit of `size` and `limit`.
+    """
 
     http_status = 413
+    outcome = _NOT_APPLIED
+    advice = "Split the work into smaller requests."
 
-    def __init__(self, what: str, size: int | float, limit: int | float, unit: str) -> None:
+    def __init__(self, what: str, size: int | float, limit: int | float, unit: str, advice: str = "") -> None:
         super().__init__(what, size, limit, unit)
         self.what, self.size, self.limit, self.unit = what, size, limit, unit
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"{self.what}: {self.size} {self.unit} is over the limit of {self.limit}. Nothing was applied."
+    def _describe(self) -> str:
+        return f"{self.what} is over the limit: {self.size:,} {self.unit} (limit: {self.limit:,})"
 
 
 class Cancelled(Invalid):
-    """Ended by `raylite cancel`, or because its caller had gone. Field: what."""
+    """The query was cancelled with `raylite cancel`, or its client disconnected. Its writes were rolled back.
+
+    Attributes:
+        what: The query or transaction.
+    """
+
+    outcome = _NOT_APPLIED
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
         self.what = what
 
-    def __str__(self) -> str:
-        return f"{self.what} was cancelled. Nothing was applied."
+    def _describe(self) -> str:
+        return f"{self.what} was cancelled"
 
 
 class BookmarkError(Invalid):
-    """A bookmark that is malformed, of another database or of a lost history. Fields: bookmark, reason."""
+    """A bookmark is malformed, belongs to another database, or is not in this database's history.
 
-    def __init__(self, bookmark: str, reason: str) -> None:
+    Attributes:
+        bookmark: The rejected bookmark.
+        reason: Why it was rejected.
+    """
+
+    outcome = "Nothing was run."
+    advice = "Start a new session without this bookmark."
+
+    def __init__(self, bookmark: str, reason: str, advice: str = "") -> None:
         super().__init__(bookmark, reason)
         self.bookmark, self.reason = bookmark, reason
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"bookmark {self.bookmark!r} {self.reason}. Nothing was run. Start a session without it."
+    def _describe(self) -> str:
+        return f"bookmark {self.bookmark!r} {self.reason}"
 
 
 class DatabaseNotFound(Invalid):
-    """No database of that name. Fields: name, id of another one that has it by now, "" if none has."""
+    """The database does not exist, or was deleted after the client connected.
+
+    Attributes:
+        name: The database's name.
+        other: The id of a newer database with the same name, or "" if there is none.
+    """
 
     http_status = 404
 
     def __init__(self, name: str, other: str = "") -> None:
         super().__init__(name, other)
         self.name, self.other = name, other
+        self.advice = (
+            "Connect again to use the new database."
+            if other
+            else f"See `raylite list` for existing databases, or run `raylite create {name}`."
+        )
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         if self.other:
-            return f"the database {self.name!r} was deleted, and another one has its name. Connect again for that."
-        return f"there is no database named {self.name!r}. Create it: `raylite create {self.name}`."
+            return f"the database {self.name!r} was deleted, and a new database now has its name"
+        return f"there is no database named {self.name!r}"
 
 
 class QueryNotFound(Invalid):
-    """No query of that id is under way. Field: id."""
+    """No running query has the id that was passed to `raylite cancel`.
+
+    Attributes:
+        number: The id.
+    """
 
     http_status = 404
+    advice = "It may have finished. `raylite queries` lists the running queries."
 
     def __init__(self, number: str) -> None:
         super().__init__(number)
         self.number = number
 
-    def __str__(self) -> str:
-        return f"no query {self.number} is under way: it has ended. `raylite queries` lists those that are."
+    def _describe(self) -> str:
+        return f"query {self.number} is not running"
 
 
 class DatabaseExists(Invalid):
-    """That name is taken. Field: name."""
+    """A database with this name already exists.
+
+    Attributes:
+        name: The name.
+    """
 
     http_status = 409
+    advice = "Choose another name, or connect to the existing database."
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.name = name
 
-    def __str__(self) -> str:
-        return f"a database named {self.name!r} exists already. Choose another name, or connect to it."
+    def _describe(self) -> str:
+        return f"a database named {self.name!r} already exists"
 
 
 class ForeignDirectory(Invalid):
-    """A directory that belongs to another actor. Fields: directory, whose it is, who asked."""
+    """A directory holds the data of another raylite system or actor.
+
+    Attributes:
+        directory: The directory.
+        owner: The system or actor whose data it holds.
+        asked: The system or actor that tried to use it.
+    """
 
     http_status = 409
+    outcome = "Nothing in it was changed."
+    advice = "Use the correct directory, or an empty one."
 
     def __init__(self, directory: str, owner: str, asked: str) -> None:
         super().__init__(directory, owner, asked)
         self.directory, self.owner, self.asked = directory, owner, asked
 
-    def __str__(self) -> str:
-        return (
-            f"{self.directory} belongs to {self.owner}, not to {self.asked}. Nothing in it was touched. "
-            "Start with the directory of this one, or with an empty one."
-        )
+    def _describe(self) -> str:
+        return f"{self.directory} belongs to {self.owner}, not to {self.asked}"
 
 
 class InvalidName(Invalid):
-    """Not a database or region name. Fields: name, rule."""
+    """The name of a database, region, follower or token is not valid.
+
+    Attributes:
+        name: The rejected name.
+        rule: The rule that it breaks.
+    """
 
     def __init__(self, name: str, rule: str) -> None:
         super().__init__(name, rule)
         self.name, self.rule = name, rule
 
-    def __str__(self) -> str:
-        return f"{self.name!r} is not a valid name: {self.rule}."
+    def _describe(self) -> str:
+        return f"{self.name!r} is not a valid name: {self.rule}"
 
 
 class UnsupportedVersion(Invalid):
-    """Stored data or another process has a version that this release does not support. This is never damage.
+    """Stored data, a cluster or a node has a version that this release does not support. The data is intact.
 
-    Fields: what was met; its version, such as "format version 4"; a clause that says what this side supports; advice.
+    Attributes:
+        what: The file, cluster or node.
+        found: Its version, such as "format version 4".
+        supported: A clause that names the supported versions.
     """
 
     http_status = 409
@@ -169,5 +248,5 @@ class UnsupportedVersion(Invalid):
         super().__init__(what, found, supported, advice)
         self.what, self.found, self.supported, self.advice = what, found, supported, advice
 
-    def __str__(self) -> str:
-        return f"{self.what} has {self.found}, but {self.supported}. {self.advice}"
+    def _describe(self) -> str:
+        return f"{self.what} has {self.found}, but {self.supported}"

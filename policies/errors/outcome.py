@@ -1,92 +1,102 @@
-"""A part stays, nobody can say what was applied, or there is damage."""
+"""Errors after which a write may have taken effect, and the error for corrupt data."""
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 from raylite.policies.errors.base import Error
-
-_SAFE_TO_RETRY: Final = re.compile(
-    r" (?:Nothing was (?:applied|run)\.|The query was not run\.|Try again[^.]*\.|and try again(?=\.))"
-)
-"""What other errors say that is false, or bad advice, once part of the query is committed."""
 
 
 class PartlyApplied(Error):
-    """A query that failed after a part of it was committed. Fields: class of the error, its text, what stays."""
+    """A call failed after some of its writes were committed, as in a script or with `INSERT OR FAIL`.
+
+    Attributes:
+        kind: The class name of the underlying error.
+        cause: The underlying error's message.
+        kept: A sentence that says which writes were committed.
+    """
 
     http_status = 400
     may_have_applied = True
+    advice = "Do not repeat the committed part."
 
     def __init__(self, kind: str, cause: str, kept: str) -> None:
-        cause = _SAFE_TO_RETRY.sub("", cause)
         super().__init__(kind, cause, kept)
         self.kind, self.cause, self.kept = kind, cause, kept
 
-    def __str__(self) -> str:
-        return f"{self.cause} This concerns the statement that failed: {self.kept}."
+    def _describe(self) -> str:
+        return f"{self.cause.removesuffix('.')}. {self.kept}"
 
 
 class OutcomeUnknown(Error):
-    """Nobody can say whether the write took effect. Fields: database, reason."""
+    """A write may or may not have been committed. Read in the same session to find out before you retry it.
+
+    Attributes:
+        database: The database or component that the write was sent to.
+        reason: Why the outcome is unknown.
+    """
 
     http_status = 504
     may_have_applied = True
+    outcome = "The write may or may not have taken effect."
+    advice = "Check whether it did before you retry it."
 
     def __init__(self, database: str, reason: str) -> None:
         super().__init__(database, reason)
         self.database, self.reason = database, reason
 
-    def __str__(self) -> str:
-        return (
-            f"{self.database}: {self.reason}. The write may or may not have taken effect. "
-            "Read before you repeat it."
-        )
+    def _describe(self) -> str:
+        return f"{self.database}: {self.reason}"
 
 
 class NoReply(OutcomeUnknown):
-    """A request left, its reply did not come. Fields: the actor asked, reason.
+    """A request was sent, but no reply arrived.
 
-    For a read this is as good as `Unreachable`; only who asked knows which it was.
+    The client reports this as `OutcomeUnknown` for a write, and as `Unreachable` for a read.
     """
 
 
 class StorageFailed(OutcomeUnknown):
-    """The disk failed a write or a sync: nobody knows what it holds until the next start. Fields: what, reason."""
+    """A disk write or fsync failed. The affected actor restarts and then checks what the disk holds."""
 
     http_status = 500
-
-    def __str__(self) -> str:
-        return (
-            f"{self.database}: {self.reason}. What was being written may or may not be there. "
-            "This actor stops, and finds out at its next start."
-        )
+    outcome = "The data may or may not be on disk."
+    advice = "Check the disk, and check whether the write took effect before you retry it."
 
 
 class OutcomeNotKept(Error):
-    """A repetition of a write that took effect, whose rows are gone. Fields: bytes of rows that would be kept."""
+    """A write was committed exactly once, but its response was lost and its rows were too large to resend.
+
+    Attributes:
+        kept: The size in bytes of the largest result that raylite stores for a retry.
+    """
 
     http_status = 409
     may_have_applied = True
+    outcome = "The write was committed once."
+    advice = "Do not repeat it. Query for the rows that you need."
 
     def __init__(self, kept: int) -> None:
         super().__init__(kept)
         self.kept = kept
 
-    def __str__(self) -> str:
-        return (
-            "The answer to a write was lost. It took effect, once, but its results are larger than the "
-            f"{self.kept:,} bytes that are kept for a second attempt. Read what you need of them."
-        )
+    def _describe(self) -> str:
+        return f"the response to a write was lost, and its rows are too large to resend (over {self.kept:,} bytes)"
 
 
 class Corrupt(Error):
-    """Damage that was found and not passed on. Fields: what, where, reason."""
+    """raylite detected corrupt data and did not use it.
+
+    Attributes:
+        what: The kind of data.
+        where: The file, object or offset.
+        reason: The check that failed.
+    """
+
+    outcome = "raylite did not use the corrupt data."
+    advice = "Run `raylite status` to see what needs repair."
 
     def __init__(self, what: str, where: str, reason: str) -> None:
         super().__init__(what, where, reason)
         self.what, self.where, self.reason = what, where, reason
 
-    def __str__(self) -> str:
-        return f"{self.what} is damaged at {self.where}: {self.reason}. Nothing of it is used."
+    def _describe(self) -> str:
+        return f"corrupt data in {self.what} ({self.where}): {self.reason}"

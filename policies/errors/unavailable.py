@@ -1,129 +1,193 @@
-"""Not run: try again, or elsewhere. Nothing was applied."""
+"""Errors for valid requests that could not run. Nothing was applied, so a retry is safe."""
 
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error
 
+_NOT_RUN = "The query was not run."
+
 
 class Unavailable(Error):
-    """Not run: try again, or elsewhere. Nothing was applied."""
+    """The request could not run now. Nothing was applied, so a retry is safe."""
 
     http_status = 503
 
 
 class NoQuorum(Unavailable):
-    """Too few followers answer. Fields: database, answering, needed."""
+    """Too few of the database's durability followers respond to commit a write.
+
+    Attributes:
+        database: The database's name.
+        answering: The number of followers that respond.
+        needed: The quorum size.
+    """
+
+    outcome = _NOT_RUN
+    advice = "Run `raylite status` to find the missing followers, and try again when they are back."
 
     def __init__(self, database: str, answering: int, needed: int) -> None:
         super().__init__(database, answering, needed)
         self.database, self.answering, self.needed = database, answering, needed
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
-            f"{self.database}: {self.answering} durability followers answer, {self.needed} are needed. "
-            "The query was not run. Try again when followers are back (`raylite status` shows them)."
+            f"database {self.database!r} has no quorum: it needs {self.needed} durability followers "
+            f"and can reach {self.answering}"
         )
 
 
 class NotPrimary(Unavailable):
-    """The actor asked is not, or no longer, the primary. Fields: database, epoch."""
+    """The request reached an actor that is not the current primary. The client normally retries by itself.
+
+    Attributes:
+        database: The database's name.
+        epoch: The epoch of the actor that received the request.
+    """
+
+    outcome = _NOT_RUN
+    advice = "Try again after the failover."
 
     def __init__(self, database: str, epoch: int) -> None:
         super().__init__(database, epoch)
         self.database, self.epoch = database, epoch
 
-    def __str__(self) -> str:
-        return (
-            f"{self.database}: this actor (epoch {self.epoch}) is not the primary. The query was not run. "
-            "Resolve the primary again and repeat it."
-        )
+    def _describe(self) -> str:
+        return f"the contacted actor (epoch {self.epoch}) is not the current primary of database {self.database!r}"
 
 
 class Unreachable(Unavailable):
-    """No actor could be asked before the deadline. Fields: what, reason."""
+    """An actor, node, directory or store that the request needs was unavailable until the deadline.
 
-    def __init__(self, what: str, reason: str) -> None:
+    Attributes:
+        what: The unavailable component.
+        reason: What went wrong.
+    """
+
+    outcome = "Nothing was applied."
+    advice = "Try again, and run `raylite status` if the error persists."
+
+    def __init__(self, what: str, reason: str, advice: str = "") -> None:
         super().__init__(what, reason)
         self.what, self.reason = what, reason
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"{self.what} cannot be reached: {self.reason}. Nothing was run. Try again."
+    def _describe(self) -> str:
+        return f"{self.what}: {self.reason}"
 
 
 class KeyForgotten(Unavailable):
-    """So many writes were made since this one's `since` that nobody knows of another attempt. Field: the database.
+    """The primary cannot check a write for duplicates, because the write is older than its stored idempotency keys.
 
-    Its bookmark is a newer one, with which a router asks again if there was no other attempt; callers get
-    `OutcomeUnknown` if there was.
+    The client handles this error: it resends a first attempt, and raises `OutcomeUnknown` for a retry.
+
+    Attributes:
+        database: The database's name.
     """
+
+    outcome = "This attempt was not run."
+    advice = "If it was the first attempt, send the write again."
 
     def __init__(self, database: str) -> None:
         super().__init__(database)
         self.database = database
 
-    def __str__(self) -> str:
-        return (
-            f"{self.database}: nobody remembers whether this write was made before. This attempt was not run. "
-            "Ask again with a newer bookmark if it is the only one."
-        )
+    def _describe(self) -> str:
+        return f"database {self.database!r} can no longer check whether this write is a duplicate of an earlier one"
 
 
 class Overloaded(Unavailable):
-    """A bounded queue is full. Fields: what, limit."""
+    """A queue or buffer is full, or the request timed out in a queue.
+
+    Attributes:
+        what: A sentence that describes the overload.
+        limit: The capacity or length of the queue.
+    """
 
     http_status = 429
+    outcome = "The request was not run."
+    advice = "Try again later."
 
-    def __init__(self, what: str, limit: int) -> None:
+    def __init__(self, what: str, limit: int, advice: str = "") -> None:
         super().__init__(what, limit)
         self.what, self.limit = what, limit
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"{self.what}: {self.limit} wait already. The query was not run. Try again later."
+    def _describe(self) -> str:
+        return self.what
 
 
 class Interrupted(Unavailable):
-    """Stopped from outside before its end. Field: what."""
+    """raylite interrupted the request, for example during a shutdown or failover.
 
-    def __init__(self, what: str) -> None:
+    Attributes:
+        what: The interrupted operation.
+    """
+
+    outcome = "Nothing was applied."
+    advice = "Try again."
+
+    def __init__(self, what: str, advice: str = "") -> None:
         super().__init__(what)
         self.what = what
+        self._advise(advice)
 
-    def __str__(self) -> str:
-        return f"{self.what} was stopped before its end. Nothing was applied. Try again."
+    def _describe(self) -> str:
+        return f"{self.what} was interrupted"
 
 
 class TransactionLost(Unavailable):
-    """A transaction that has ended before its COMMIT. Fields: database, reason."""
+    """A transaction was rolled back before its commit, because of a failover, a time limit or a lost connection.
+
+    Attributes:
+        database: The database's name.
+        reason: Why the transaction was rolled back.
+    """
+
+    outcome = "None of its writes were applied."
+    advice = "Run the whole transaction again."
 
     def __init__(self, database: str, reason: str) -> None:
         super().__init__(database, reason)
         self.database, self.reason = database, reason
 
-    def __str__(self) -> str:
-        return f"{self.database}: the transaction was lost: {self.reason}. Nothing of it took effect. Run it again."
+    def _describe(self) -> str:
+        return f"the transaction on database {self.database!r} was rolled back: {self.reason}"
 
 
 class StorageFull(Unavailable):
-    """No space left on a disk that the write needs. Fields: what, message."""
+    """A disk that the operation needs is full.
+
+    Attributes:
+        what: The file, directory or actor that has no space.
+        message: The details.
+    """
 
     http_status = 507
+    outcome = "Nothing was applied."
+    advice = "Free space on that disk, then try again."
 
     def __init__(self, what: str, message: str) -> None:
         super().__init__(what, message)
         self.what, self.message = what, message
 
-    def __str__(self) -> str:
-        return f"{self.what}: {self.message}. Nothing was applied. Free space on that disk and try again."
+    def _describe(self) -> str:
+        return f"{self.what}: {self.message}"
 
 
 class Unauthorized(Unavailable):
-    """A connection whose token does not fit. Field: what."""
+    """A connection between two raylite processes failed authentication, because their cluster tokens differ.
+
+    Attributes:
+        what: The other end of the connection.
+    """
 
     http_status = 401
+    outcome = "Nothing was run."
+    advice = "Check that both processes belong to the same raylite system."
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
         self.what = what
 
-    def __str__(self) -> str:
-        return f"{self.what}: the cluster token differs. Nothing was run. Use the token of this cluster."
+    def _describe(self) -> str:
+        return f"authentication with {self.what} failed: the cluster tokens do not match"

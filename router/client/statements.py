@@ -107,7 +107,7 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
     if column is not None and column not in rows.columns:
         missing = f"there is no column {column!r} in {list(rows.columns)}"
         if rows.meta.changed_db:
-            raise PartlyApplied(StatementError.__name__, f"{missing}.", "what it wrote stays")
+            raise PartlyApplied(StatementError.__name__, missing, "The statement's writes were committed.")
         raise StatementError(f"{missing}; the statement has run")
     if not rows.rows:
         return None

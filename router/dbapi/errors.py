@@ -110,8 +110,8 @@ def translated(error: own.Error) -> Error:
 
 def partly_applied(error: Error) -> Error:
     """Return the error for a script that failed after some of its statements were committed."""
-    kept = "what the script committed before it stays applied"
-    partly = own.PartlyApplied(type(error).__name__, f"{error.message.rstrip('.')}.", kept)
+    cause = error.__cause__.summary if isinstance(error.__cause__, own.Error) else error.message
+    partly = own.PartlyApplied(type(error).__name__, cause, "The script's earlier commits remain in effect.")
     text = error.message if isinstance(error, IntegrityError) else str(partly)  # programs parse the former
     return type(error)(text, error.sqlite_errorcode, may_have_applied=True)
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import cloudpickle
 import pytest
 
+import raylite
 from raylite.policies import errors
 from raylite.policies.errors import (
     ConstraintError,
@@ -26,7 +27,7 @@ from raylite.policies.errors import (
     encode,
 )
 
-_SAMPLES: dict[str, str | int | float] = {"str": "shop", "int": 3, "float": 1.5, "int | float": 2.5}
+_SAMPLES: dict[str, str | int | float] = {"int": 3, "float": 1.5, "int | float": 2.5}
 
 
 def _classes(root: type[Error]) -> Iterator[type[Error]]:
@@ -41,7 +42,7 @@ def _sample(kind: type[Error]) -> Error:
     parameters = list(inspect.signature(kind).parameters.values())
     if parameters and parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         return kind("something happened")
-    return kind(*(_SAMPLES[str(one.annotation)] for one in parameters))
+    return kind(*(_SAMPLES.get(str(one.annotation), f"<{one.name}>") for one in parameters))
 
 
 _ALL = sorted(set(_classes(Error)), key=lambda kind: kind.__name__)
@@ -78,7 +79,10 @@ def test_an_error_says_something_and_shows_its_fields(error: Error) -> None:
     text = str(error)
     assert text.strip()
     assert "object at 0x" not in text
-    assert all(str(field) in text for field in error.args if field != -1 or "offset" in text)
+    shown = [
+        field for field in error.args if not (isinstance(error, errors.Overloaded) and field == error.limit)
+    ]
+    assert all(str(field) in text for field in shown)
 
 
 @each
@@ -132,18 +136,28 @@ def test_the_text_of_a_statement_error_names_the_offset_only_if_sqlite_gave_one(
 
 def test_a_refusal_for_want_of_a_quorum_has_the_numbers_and_the_next_step() -> None:
     text = str(NoQuorum("shop", 2, 3))
-    assert "2 durability followers answer, 3 are needed" in text
+    assert "needs 3 durability followers and can reach 2" in text
     assert "raylite status" in text
 
 
-def test_partly_applied_neither_denies_the_write_nor_advises_a_retry():
-    for cause in (
-        errors.NotAllowed("ATTACH", "Use one database."),
-        errors.Interrupted("the query"),
-        errors.NoQuorum("shop", 1, 3),
-        errors.StorageFull("disk", "full"),
-        errors.Unreachable("file", "locked"),
-    ):
-        text = str(PartlyApplied(type(cause).__name__, str(cause), "the first stays"))
-        assert text.startswith(str(cause).partition(". ")[0])
-        assert not any(claim in text for claim in ("Nothing", "not run", "again")), text
+@each
+def test_summary_has_neither_outcome_nor_advice(error):
+    assert str(error).startswith(error.summary)
+    assert not any(part and part in error.summary for part in (error.outcome, error.advice))
+
+
+def test_advice_of_a_raise_site_replaces_the_default():
+    assert "Try again" in str(errors.Unreachable("shop", "no response"))
+    error = decode(*encode(errors.Unreachable("shop", "it is not running", "Start it.")))
+    assert str(error) == "shop: it is not running. Nothing was applied. Start it."
+
+
+def test_args_without_advice_are_those_of_earlier_releases():
+    assert errors.Unreachable("shop", "no response").args == ("shop", "no response")
+
+
+@pytest.mark.parametrize("kind", _ALL, ids=lambda kind: kind.__name__)
+def test_error_class_is_public(kind):
+    for module in (raylite, raylite.errors):
+        assert getattr(module, kind.__name__) is kind
+        assert kind.__name__ in module.__all__
