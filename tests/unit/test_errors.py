@@ -79,10 +79,9 @@ def test_an_error_says_something_and_shows_its_fields(error: Error) -> None:
     text = str(error)
     assert text.strip()
     assert "object at 0x" not in text
-    shown = [
-        field for field in error.args if not (isinstance(error, errors.Overloaded) and field == error.limit)
-    ]
-    assert all(str(field) in text for field in shown)
+    for_programs = {"Overloaded": "limit", "DatabaseNotFound": "other", "PartlyApplied": "kind"}
+    hidden = getattr(error, for_programs.get(type(error).__name__, ""), None)
+    assert all(str(field) in text for field in error.args if field != hidden)
 
 
 @each
