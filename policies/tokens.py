@@ -81,7 +81,7 @@ def token_name(text: str) -> str:
     """`text`, if a token may have that name; else raises `ParameterError`."""
     if _NAME.fullmatch(text) is None:
         raise ParameterError(
-            f"{text[:80]!r} is no name of a token: it has 1 to 64 letters, digits, '_', '.', '@' and '-', with a "
-            "letter or digit in front"
+            f"{text[:80]!r} is not a valid token name",
+            "Use 1 to 64 letters, digits, '_', '.', '@' or '-', and start with a letter or digit.",
         )
     return text

@@ -1,4 +1,4 @@
-"""The HTTP API as an actor: uvicorn and the application on the actor's own event loop (docs/http.md)."""
+"""The HTTP API as an actor: uvicorn and the application on the actor's own event loop (docs/guides/http-api.md)."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from raylite.router.gateway.hosted import hosted
 from raylite.router.http.ports import AnyoneMay
 
 _BACKLOG: Final = 2048
+_LISTEN_ADVICE: Final = "Check that the address belongs to the gateway's node, that the port is free, and that any TLS files are valid."
 
 
 class Gateway:
@@ -46,13 +47,16 @@ class Gateway:
         """The URL where it listens; raises `Unreachable` if it cannot, `NotAllowed` if it listens otherwise."""
         if listen != self.listen:
             raise NotAllowed(
-                f"Another gateway at port {listen.port} of this node", "End it first: `raylite serve --stop`."
+                f"a second gateway with different settings on port {listen.port} of the same node",
+                f"Use another port, or stop the running gateway with `raylite serve --stop --port {listen.port}`.",
             )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.START_SECONDS / 2):
                 await self._decided.wait()
-        if self._problem or not self._decided.is_set():
-            raise Unreachable(self.name, self._problem or "it takes long to start")
+        if self._problem:
+            raise Unreachable(self.name, self._problem, _LISTEN_ADVICE)
+        if not self._decided.is_set():
+            raise Unreachable(self.name, f"the gateway did not start within {limits.START_SECONDS / 2:g} s")
         return self.url
 
     @property
@@ -74,7 +78,7 @@ class Gateway:
         """How it is."""
         serves = self._server is not None and self._server.started
         state = "draining" if self._drains else "serving" if serves else "starting"
-        problems = (self._problem,) if self._problem else ()
+        problems = (f"{self._problem}. {_LISTEN_ADVICE}",) if self._problem else ()
         return ActorStatus(self.name, "gateway", self.listen.region, os.getpid(), state, problems=problems)
 
     @property
@@ -89,7 +93,8 @@ class Gateway:
                     await self._serve(bound)
                 return
             except (OSError, Error) as error:
-                self._problem = f"it cannot listen at {self.url}: {error}"
+                reason = error.summary if isinstance(error, Error) else error
+                self._problem = f"the gateway cannot listen at {self.url}: {reason}"
                 self._decided.set()
             await asyncio.sleep(limits.LOOK_SECONDS)
 
@@ -135,7 +140,8 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     """
     if listen.insecure and not _is_loopback(listen.host):
         raise NotAllowed(
-            f"Serving at {listen.host} without tokens", "Use 127.0.0.1, or leave out `--insecure`."
+            f"serving HTTP without tokens on the non-loopback address {listen.host}",
+            "Use `--host 127.0.0.1`, or omit `--insecure`.",
         )
     settings = await asyncio.to_thread(api.settings)
     if listen.region:

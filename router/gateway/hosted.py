@@ -1,4 +1,4 @@
-"""The HTTP API of a running system as an ASGI application, for a gateway or any other server (docs/http.md)."""
+"""The HTTP API of a running system as an ASGI application, for a gateway or another server (docs/guides/http-api.md)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ async def hosted(
 
         async def metrics(request: Request) -> Response:
             if await authorize(authorizer, bearer(request), May.READ, "") is None:
-                return PlainTextResponse("It takes a token that may read all databases.\n", 401)
+                return PlainTextResponse(
+                    "/metrics requires a token with read access to all databases.\n", 401
+                )
             return PlainTextResponse(exposition(await _metrics()), media_type="text/plain; version=0.0.4")
 
         made.add_api_route("/ready", ready, include_in_schema=False)

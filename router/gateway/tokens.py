@@ -30,7 +30,8 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
     """
     if not 0 <= days < float("inf"):
         raise ParameterError(
-            f"a token cannot expire after {days:g} days: give a positive number, or 0 for never"
+            f"{days:g} days is not a valid token lifetime",
+            "Use a positive number of days, or 0 for a token that never expires.",
         )
     database_id = ""
     if database:

@@ -1,4 +1,4 @@
-"""The ASGI application that speaks D1's protocols. Mount it anywhere; docs/compatibility.md says what it does."""
+"""The ASGI application that speaks D1's protocols. Mount it anywhere; see docs/guides/moving-from-d1.md."""
 
 from __future__ import annotations
 

@@ -32,7 +32,11 @@ DATABASE: Final = "x-d1-database-id"
 _ACTIONS: Final = ("query", "execute", "dump")
 _FRAMED: Final = "mf-url"
 _FRAMED_HEADER: Final = "mf-header-"
-_DUMP: Final = "dump() is not offered: export the database, `raylite export`. Nothing was run."
+_DUMP: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
+_DENIED: Final = (
+    "the API token is missing, is invalid, or does not permit access to this database. Nothing was run. "
+    "Send a valid token in the header `Authorization: Bearer TOKEN`."
+)
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -74,7 +78,7 @@ class Binding:
         try:
             leave, may_write = await leave_to_query(self._authorizer, bearer(request), name)
             if leave is None:
-                raise Rejected(401, "the request has no token that may do this. Nothing was run.")
+                raise Rejected(401, _DENIED)
             return await self._databases.find(leave.database), may_write
         except (DatabaseNotFound, InvalidName) as error:
             raise Rejected(404, str(error)) from error
@@ -116,10 +120,12 @@ def call_of(request: Request) -> Call:
         try:
             path, parameters = urlsplit(framed)[2:4]
         except ValueError as error:
-            raise Rejected(400, f"the address is none: {error}. Nothing was run.") from error
+            raise Rejected(400, f"the MF-URL header is not a valid URL: {error}. Nothing was run.") from error
     action = path.rpartition("/")[2]
     if action not in _ACTIONS:
-        raise Rejected(404, f"there is no {action!r} here, but query and execute. Nothing was run.")
+        raise Rejected(
+            404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
+        )
     token = request.headers.get(TOKEN if framed is None else _FRAMED_HEADER + TOKEN)
     return Call(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
 

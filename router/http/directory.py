@@ -83,7 +83,7 @@ class Directory:
         """Makes a database."""
         request.state.database = body.name
         if body.jurisdiction is not None:
-            instead = "Leave it out, and name the region of the primary with primary_location_hint."
+            instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
             raise NotAllowed(f"jurisdiction {body.jurisdiction!r}", instead)
         hint = _region(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
@@ -149,4 +149,4 @@ def _region(hint: str | None) -> str:
     try:
         return region_name(hint.lower())
     except InvalidName as error:
-        raise ParameterError(str(error).removesuffix(".")) from error
+        raise ParameterError(error.summary) from error

@@ -99,7 +99,7 @@ def meaning(error: Exception) -> tuple[int, int, str]:
         case Refused():
             return 400, FAILED, str(error)
         case RequestValidationError():
-            return 400, INVALID, f"{_places(error)}. Nothing was run."
+            return 400, INVALID, f"invalid request: {_places(error)}. Nothing was run."
         case HTTPException():
             return error.status_code, _CODES.get(error.status_code, INVALID), error.detail
         case Error():

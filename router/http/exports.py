@@ -66,7 +66,7 @@ class Exports:
 
     def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
-        self._kept: Kept[Export] = Kept("export")
+        self._kept: Kept[Export] = Kept("export", "Start a new export.")
 
     def add_to(self, endpoints: Endpoints) -> None:
         """Adds them."""
@@ -95,7 +95,7 @@ class Exports:
         """The file."""
         found = self._kept.get(key)
         if found.job.status != "complete":
-            raise Rejected(404, "this file is not complete. Ask how far its export is.")
+            raise Rejected(404, "the export is still running or has failed. Poll the export for its status.")
 
         async def fetched() -> None:  # on the event loop: a function would run on a thread
             found.fetched = True
@@ -139,7 +139,7 @@ class Exports:
     def _of(self, entry: DatabaseEntry, key: str) -> Export:
         found = self._kept.get(key)
         if found.entry.database_id != entry.database_id:
-            raise Rejected(404, "this export is of another database.")
+            raise Rejected(404, "the export belongs to another database.")
         return found
 
 

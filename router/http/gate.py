@@ -21,11 +21,18 @@ from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
 _OVERLOADED: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _PART_BYTES: Final = 64 << 10
 _OTHER_SITES: Final = ("cross-site", "same-site")
-_OTHER_SITE: Final = "a browser sent this for a page of another site. Nothing was run."
-_STOPPED: Final = (
-    "this gateway has ended meanwhile. A change may have been made: look before you send it again."
+_OTHER_SITE: Final = (
+    "the gateway does not accept browser requests from pages of another origin. Nothing was run."
 )
-_TOO_OFTEN: Final = "this caller makes more requests a second than it may. Nothing was run. Try again later."
+_NOT_LOCAL: Final = (
+    "the gateway runs without tokens, so the Host header must be localhost or a loopback address, and any Origin "
+    "header must match it. Nothing was run."
+)
+_STOPPED: Final = (
+    "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
+    "Check whether it did before you retry the request."
+)
+_TOO_OFTEN: Final = "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
 
 
 class Gate:
@@ -108,8 +115,10 @@ class Gate:
 
     def _refusal(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
-        if headers.get("sec-fetch-site") in _OTHER_SITES or (self._local and not _is_local(headers)):
+        if headers.get("sec-fetch-site") in _OTHER_SITES:
             return _refused(403, _OTHER_SITE)
+        if self._local and not _is_local(headers):
+            return _refused(403, _NOT_LOCAL)
         if scope["path"] == "/health":
             return None
         is_full = self.under_way >= self._most or self._held.total() >= limits.HTTP_HELD_BYTES

@@ -79,7 +79,7 @@ class Graphql:
         if _HOURS in query:
             hours = self._counts.by_hour(wanted.database, wanted.first, wanted.last)
             return {_HOURS: [_of_hour(hour, one) for hour, one in sorted(hours.items())]}
-        raise ParameterError(f"only {_QUERIES} and {_HOURS} can be asked for")
+        raise ParameterError(f"unsupported GraphQL query: raylite supports only {_QUERIES} and {_HOURS}")
 
 
 def _filter(variables: Mapping[str, Any]) -> Filter:
@@ -88,8 +88,9 @@ def _filter(variables: Mapping[str, Any]) -> Filter:
         first, last = (time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq"))
         return Filter(plain_name(str(found.get("databaseId", ""))), first, last)
     except (KeyError, IndexError, TypeError, AttributeError) as error:
-        named = "filter.AND[0] needs datetimeHour_geq and datetimeHour_leq"
-        raise ParameterError(f"the variables do not say what is wanted: {named}") from error
+        raise ParameterError(
+            "invalid GraphQL variables: filter.AND[0] must contain datetimeHour_geq and datetimeHour_leq"
+        ) from error
 
 
 def _ordered(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:

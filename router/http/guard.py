@@ -24,10 +24,15 @@ from raylite.router.http.reading import Rejected, bearer, body_of, plain_name
 
 Handler = Callable[[Request], Coroutine[Any, Any, Response]]
 
-_NO_TOKEN: Final = "the request has no token. Nothing was run."
-_NO_LEAVE: Final = "this token may not do this. Nothing was run."
-_CUT: Final = "it ended without an answer, and may have been done"
-_STOPPED: Final = "it was stopped, and may have been done"
+_NO_TOKEN: Final = (
+    "the request has no API token. Nothing was run. Send the header `Authorization: Bearer TOKEN`."
+)
+_NO_LEAVE: Final = (
+    "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
+    "Check the token with `raylite token list`."
+)
+_CUT: Final = "the request was interrupted and may or may not have taken effect"
+_STOPPED: Final = "the operation was stopped and may or may not have taken effect"
 _REFUSED: Final = (401, 403)
 _NAMED_CHARACTERS: Final = 100
 _OUTCOME_CHARACTERS: Final = 1000
@@ -109,9 +114,10 @@ class Guard:
             response = failed(error)
         except Exception as error:
             # A defect of raylite. Clients repeat a 500 by themselves, and this may have been a write.
-            _LOGGER.exception("a request ended with a defect")
-            outcome = f"a defect, {type(error).__name__}"
-            response = failed(OutcomeUnknown(_subject(request) or "the system", f"raylite has {outcome}"))
+            _LOGGER.exception("internal error while handling an HTTP request")
+            outcome = f"internal error ({type(error).__name__})"
+            reason = f"{outcome}; the gateway's log has the traceback"
+            response = failed(OutcomeUnknown(_subject(request) or "raylite", reason))
         finally:
             if rule.act and (refused or not rule.refusals_only):
                 _write(await self.who(request), rule.act, _subject(request), outcome)

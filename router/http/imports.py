@@ -34,7 +34,7 @@ from raylite.router.transfer.moving import ImportedFile, Watch
 
 _ACT: Final = "import"
 _FILES: Final = "/d1-uploads"
-_GONE: Final = "It may have been applied: look at the database before you begin again."
+_GONE: Final = "The file may have been applied. Check the database before you start a new import."
 _BLOCK_BYTES: Final = 1 << 20
 """A thread's work at a time."""
 
@@ -114,7 +114,10 @@ class Imports:
         """Takes the file, the body of the request; answers its MD5 as ETag."""
         upload = self._kept.get(key)
         if upload.writing or upload.job is not None:
-            raise Rejected(400, "this file is being put already, or was applied.")
+            raise Rejected(
+                400,
+                "the file cannot be uploaded, because another upload of it is in flight or its import has started.",
+            )
         upload.writing, upload.ready = True, False
         try:
             await _receive(request, upload)
@@ -147,18 +150,21 @@ class Imports:
         database = await self._management.open(entry.database_id)
         upload = self._of(entry, key)
         if upload.etag != etag.lower():
-            raise Rejected(400, "the file has another etag. Nothing was applied.")
+            raise Rejected(400, "the etag differs from the etag of the `init` request. Nothing was applied.")
         # From here to the job nothing is awaited: meanwhile the file could be put again.
         if upload.job is None:
             if not upload.ready:
-                raise Rejected(400, "the file was not put yet. Nothing was applied.")
+                raise Rejected(
+                    400,
+                    "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
+                )
             upload.job = self._spool.begin(lambda watch: _apply(database, upload, who, watch))
         return await self._state(upload, upload.job, key)
 
     async def _poll(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
         upload = self._of(entry, body.current_bookmark)
         if upload.job is None:
-            raise Rejected(400, "nobody has asked for this file to be applied.")
+            raise Rejected(400, "the import has not started. Send the `ingest` action before `poll`.")
         return await self._state(upload, upload.job, body.current_bookmark)
 
     async def _state(self, upload: Upload, job: Job[Applied], key: str) -> dict[str, object]:
@@ -181,7 +187,7 @@ class Imports:
     def _of(self, entry: DatabaseEntry, key: str) -> Upload:
         found = self._kept.get(key)
         if found.entry.database_id != entry.database_id:
-            raise Rejected(404, "this file is for another database.")
+            raise Rejected(404, "the import belongs to another database.")
         return found
 
 
@@ -200,11 +206,18 @@ async def _receive(request: Request, upload: Upload) -> None:
                 async for block in blocks_of(parts_of(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES):
                     await threads.run(write, block)
         except TimeoutError:
-            raise Rejected(408, "the file did not arrive in time. Put it again.") from None
+            raise Rejected(
+                408,
+                f"the upload did not finish within {limits.HTTP_FILE_SECONDS:g} s. Upload the file again.",
+            ) from None
         finally:
             await threads.run(file.close)
     if digest.hexdigest() != upload.etag:
-        raise Rejected(400, f"the file has MD5 {digest.hexdigest()}, not {upload.etag}. Put it again.")
+        raise Rejected(
+            400,
+            f"the MD5 of the uploaded file is {digest.hexdigest()}, but the `init` request announced {upload.etag}. "
+            "Upload the file again.",
+        )
 
 
 async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch) -> Applied:

@@ -26,6 +26,8 @@ from raylite.router.transfer.moving import Step, Watch
 
 T = TypeVar("T")
 
+_WAIT_ADVICE: Final = "Try again after an import has finished or an export has been downloaded."
+
 
 class Spool:
     """The folder, made when it is first needed: no other process or user has it."""
@@ -80,7 +82,11 @@ class Spool:
                 self._ready = True
             held = sum(map(_size, self._folder.iterdir()))
         if held > limits.HTTP_SPOOL_BYTES:
-            raise Overloaded(f"bytes of files in {self._folder}", limits.HTTP_SPOOL_BYTES)
+            raise Overloaded(
+                f"the gateway's temporary import and export files exceed {limits.HTTP_SPOOL_BYTES:,} bytes",
+                limits.HTTP_SPOOL_BYTES,
+                _WAIT_ADVICE,
+            )
         return self._folder / secrets.token_hex(8)
 
 
@@ -124,11 +130,12 @@ class Job(Generic[T]):
         if not self.task.done():
             return None
         if self.task.cancelled():
-            return OutcomeUnknown("the transfer", "it was stopped")
+            return OutcomeUnknown("import or export", "the gateway stopped the job before it finished")
         error = self.task.exception()
         if error is None or isinstance(error, Error):
             return error
-        return OutcomeUnknown("the transfer", f"it ended with a defect, {type(error).__name__}")
+        reason = f"internal error ({type(error).__name__}); the gateway's log has the traceback"
+        return OutcomeUnknown("import or export", reason)
 
     @property
     def problem(self) -> str | None:
@@ -140,7 +147,7 @@ class Job(Generic[T]):
         step, self._step = self._step, None
         if step is None:
             return []
-        return [f"{step.name}: {step.done:,} bytes" + (f" of {step.total:,}" if step.total else "")]
+        return [f"{step.name}: {step.done:,}" + (f" of {step.total:,}" if step.total else "") + " bytes"]
 
     def _watch(self, step: Step) -> None:
         """Any thread may call it."""
@@ -151,7 +158,7 @@ def _seen(task: asyncio.Task[T]) -> None:
     """An error that nobody asks for is no accident here; a defect is, asked for or not."""
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, Error):
-        _LOGGER.error("a transfer ended with a defect", exc_info=error)
+        _LOGGER.error("internal error during an import or export", exc_info=error)
 
 
 KEY_BYTES = 24
@@ -189,7 +196,7 @@ class Kept(Generic[K]):
     Invariant: they are in the order in which they were asked for last.
     """
 
-    def __init__(self, what: str, gone: str = "Begin again.") -> None:
+    def __init__(self, what: str, gone: str) -> None:
         self._what, self._gone = what, gone
         self._held: OrderedDict[str, K] = OrderedDict()
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -197,7 +204,10 @@ class Kept(Generic[K]):
     def add(self, make: Callable[[], K]) -> str:
         """The key of one more, which is made once it has a place; raises `Overloaded`."""
         if len(self._held) >= limits.HTTP_TRANSFERS and not self.give_way():
-            raise Overloaded(f"{self._what}s of this gateway", limits.HTTP_TRANSFERS)
+            raise Overloaded(
+                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._what}s",
+                limits.HTTP_TRANSFERS,
+            )
         key = secrets.token_hex(KEY_BYTES)
         self._held[key] = make()
         self.touch(key)
@@ -206,7 +216,11 @@ class Kept(Generic[K]):
     def get(self, key: str) -> K:
         """The thing, which counts as asked for now; raises `Rejected`."""
         if key not in self._held:
-            raise Rejected(404, f"there is no such {self._what}: it was given up, or is over. {self._gone}")
+            raise Rejected(
+                404,
+                f"unknown {self._what}: it has expired, it was started on another gateway, or this gateway has "
+                f"restarted. {self._gone}",
+            )
         self.touch(key)
         return self._held[key]
 

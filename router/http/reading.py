@@ -76,7 +76,7 @@ async def unless_left(request: Request, work: Coroutine[Any, Any, T]) -> T:
             leaving = asyncio.create_task(_left(request))
             await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
-                raise Rejected(499, "the caller has left")
+                raise Rejected(499, "the client disconnected")
         return working.result()
     finally:
         for task in (working, leaving):
@@ -126,15 +126,18 @@ async def _part(stream: AsyncGenerator[bytes]) -> bytes | None:
 
 
 def _large(most: int) -> Rejected:
-    return Rejected(413, f"the body is larger than {most} bytes. Nothing was run.")
+    return Rejected(413, f"the request body is over the limit of {most:,} bytes. Nothing was run.")
 
 
 def _cut() -> Rejected:
-    return Rejected(400, "the body ended early. Nothing was run.")
+    return Rejected(400, "the client disconnected before it sent the whole request body. Nothing was run.")
 
 
 def _slow() -> Rejected:
-    return Rejected(408, "the body did not arrive in time. Nothing was run.")
+    return Rejected(
+        408,
+        f"timed out after {limits.HTTP_BODY_SECONDS:g} s waiting for the request body. Nothing was run. Try again.",
+    )
 
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
@@ -155,11 +158,13 @@ def plain_name(text: str) -> str:
 def new_name(text: str) -> str:
     """`text`, if a database may be made here with that name; raises `ParameterError`, for what looks like an id too."""
     if _is_id(text):
-        raise ParameterError(f"{text!r} would be taken for an id of a database")
+        raise ParameterError(
+            f"{text!r} is not a valid database name, because it has the form of a database id"
+        )
     try:
         return database_name(text)
     except InvalidName as error:
-        raise ParameterError(str(error).removesuffix(".")) from error
+        raise ParameterError(error.summary) from error
 
 
 def _is_id(text: str) -> bool:

@@ -18,8 +18,14 @@ from raylite.policies.query import Statement, Value
 from raylite.router.http.error_text import NO_STATEMENT, NO_VACUUM, TOO_BIG, TOO_LONG, WRONG_COUNT, Refused
 
 _BYTE: Final = range(256)
-_TOO_MANY: Final = f"more than {limits.BATCH_STATEMENTS} statements in one request. Nothing was run."
-_PARAMETER: Final = "a parameter is null, a number, a string, or an array of bytes. Nothing was run."
+_TOO_MANY: Final = (
+    f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
+    "Split it into smaller requests."
+)
+_PARAMETER: Final = (
+    "a parameter has an unsupported type. Nothing was run. "
+    "Use null, a boolean, a number, a string, or an array of integers from 0 to 255."
+)
 
 
 class Entry(msgspec.Struct):
@@ -44,7 +50,10 @@ def decoded(body: bytes) -> tuple[list[Group], bool]:
         with uncollected():
             found: Entry | list[Entry] = _DECODER.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Refused(f"the request is no statement, and no array of statements: {error}") from error
+        raise Refused(
+            f"invalid request body: {error}. Nothing was run. "
+            'Send a JSON object with "sql" and optional "params", or an array of such objects.'
+        ) from error
     if isinstance(found, Entry):
         return groups_of([found]), False
     return groups_of(found), True
@@ -136,14 +145,17 @@ def _real(value: float) -> float:
     try:
         return float(value)
     except OverflowError as error:
-        raise Refused("a number is larger than a double can be") from error
+        raise Refused("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
 
 
 def _encoded(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise Refused("a text holds a lone surrogate, which has no UTF-8. Nothing was run.") from error
+        raise Refused(
+            "the SQL or a string parameter contains an unpaired Unicode surrogate, which UTF-8 cannot encode. "
+            "Nothing was run."
+        ) from error
 
 
 def _bounded(value: str | bytes, size: int) -> str | bytes:

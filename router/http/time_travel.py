@@ -52,15 +52,17 @@ class TimeTravel:
         moment = _moment(given, timestamp)
         opened = await self._management.open(plain_name(database))
         found = await opened.restore(moment)
-        message = f"The database is as it was at {describe(moment)}. Restore {found.undo} to undo this."
+        message = (
+            f"Restored the database to {describe(moment)}. To undo this, restore it to bookmark {found.undo}."
+        )
         return answered({"bookmark": found.bookmark, "previous_bookmark": found.undo, "message": message})
 
 
 def _moment(bookmark: str, timestamp: str) -> str:
     if bool(bookmark) == bool(timestamp):
-        raise ParameterError("a restore needs a bookmark or a timestamp, one of both")
+        raise ParameterError("a restore requires either `bookmark` or `timestamp`, but not both")
     if bookmark and bookmark_in(bookmark) is None:
-        raise ParameterError(f"{bookmark[:80]!r} is no bookmark")
+        raise ParameterError(f"{bookmark[:80]!r} is not a valid bookmark")
     if timestamp:
         time_us(timestamp)
     return bookmark or timestamp

@@ -82,14 +82,17 @@ class TokenAuthorizer:
         """
         others = self._waiting.keys() - {token_id}
         if self._waiting.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
-            raise Overloaded("requests with unknown tokens", self._waiting.total())
+            waiting = self._waiting.total()
+            raise Overloaded(
+                f"too many requests with unknown tokens are waiting for a token check ({waiting})", waiting
+            )
         called_at = time.monotonic()
         self._waiting[token_id] += 1
         try:
             async with self._fetching:
                 if self._began_at > called_at:
                     if not self._has_fetched:
-                        raise Unreachable("the registry", "it has not said yet which tokens there are")
+                        raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
                 await asyncio.sleep(self._began_at + _SOONEST_SECONDS - called_at)
                 self._began_at = time.monotonic()

@@ -34,7 +34,7 @@ def test_what_takes_long_is_cancelled_once_its_caller_has_left(monkeypatch: pyte
             ended.append("the query")
 
     async def case() -> None:
-        with pytest.raises(Rejected, match="has left"):
+        with pytest.raises(Rejected, match="the client disconnected"):
             await unless_left(Request({"type": "http"}, receive), query())
         assert ended == ["the query"]
 
