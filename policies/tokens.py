@@ -24,10 +24,12 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 
 
 class Scope(enum.StrEnum):
-    """What may be done, or is asked for; each includes those before it.
+    """The level of access that an API token grants or an HTTP request needs.
 
-    READ: look at databases, and query them without writing. WRITE: write to them. ADMIN: make, change, restore, fill
-    and delete them.
+    Attributes:
+        READ: List, inspect and export databases, and run queries that do not write.
+        WRITE: Everything in `READ`, and queries that change rows or the schema.
+        ADMIN: Everything in `WRITE`, and create, configure, import into, restore, delete and undelete databases.
     """
 
     READ = "read"
@@ -35,7 +37,14 @@ class Scope(enum.StrEnum):
     ADMIN = "admin"
 
     def includes(self, other: Scope) -> bool:
-        """Whether whoever has this may do what needs the other."""
+        """Check whether this scope permits everything that another scope permits.
+
+        Args:
+            other: The scope that a request needs.
+
+        Returns:
+            True if this scope is the same as `other` or grants more access.
+        """
         order = list(Scope)
         return order.index(self) >= order.index(other)
 

@@ -29,7 +29,10 @@ from raylite.router.gateway.hosted import hosted
 from raylite.router.http.ports import AnyoneMay
 
 _BACKLOG: Final = 2048
-_LISTEN_ADVICE: Final = "Check that the address belongs to the gateway's node, that the port is free, and that any TLS files are valid."
+_LISTEN_ADVICE: Final = (
+    "Check that the address belongs to the gateway's node, that the port is free, "
+    "and that any TLS certificate and key are valid."
+)
 
 
 class Gateway:

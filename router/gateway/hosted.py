@@ -1,4 +1,4 @@
-"""The HTTP API of a running system as an ASGI application, for a gateway or another server (docs/guides/http-api.md)."""
+"""The HTTP API of a running system as an ASGI application, for a gateway or any server (docs/guides/http-api.md)."""
 
 from __future__ import annotations
 
@@ -73,10 +73,18 @@ async def hosted(
 def own_application(
     *, region: str | None = None, rate: float = 0.0, authorizer: Authorizer | None = None
 ) -> Starlette:
-    """The HTTP API for an ASGI server of one's own, such as a Ray Serve deployment; see `hosted`.
+    """Create the HTTP API as an ASGI application, to host in Ray Serve or another ASGI server.
 
-    It joins the system when the server's lifespan begins. region: from which databases are asked, this node's unless
-    given.
+    The application serves the same routes as `raylite serve`. It calls `raylite.init()` during the server's startup, so
+    the server must run the ASGI lifespan protocol.
+
+    Args:
+        region: The region whose nearest replicas serve session reads. Defaults to the region of this node.
+        rate: The maximum number of requests per second for each client, or 0 for no limit.
+        authorizer: Custom access control. By default, requests need a token from `raylite token create`.
+
+    Returns:
+        A Starlette application.
     """
     served: list[ASGIApp] = []
 

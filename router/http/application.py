@@ -29,8 +29,9 @@ from raylite.router.http.queries import Queries
 from raylite.router.http.time_travel import TimeTravel
 
 _ABOUT: Final = (
-    "Cloudflare's REST API for D1 as raylite speaks it, with sessions by the header x-d1-bookmark. Errors: 400, 403, "
-    "404: nothing was applied; 429 and 503 were not run, and may be repeated; 424 may have taken effect."
+    "raylite's implementation of Cloudflare's REST API for D1. The `x-d1-bookmark` header runs a query in a session. "
+    "After status 400, 401, 403 or 404, nothing was applied. After 429 or 503, the request was not run and is safe to "
+    "retry. After 424, the request may have taken effect, so check whether it did before you retry it."
 )
 
 

@@ -36,15 +36,17 @@ _TABLES: Final = (
 )
 _MEASURED: Final = frozenset({"num_tables", "file_size"})
 
-Page = Annotated[int, Query(ge=1, le=1_000_000)]
-PerPage = Annotated[int, Query(ge=1, le=limits.HTTP_PAGE_MOST)]
+Page = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
+PerPage = Annotated[
+    int, Query(ge=1, le=limits.HTTP_PAGE_MOST, description="The number of databases per page.")
+]
 Fields = Annotated[
-    str, Query(description="Names of the fields wanted, with commas between them; all if empty.")
+    str, Query(description="Comma-separated names of the fields to return. Default: all fields.")
 ]
 
 
 class DatabaseList(Answered[list[DatabaseSummary]]):
-    """A page of databases, empty past the end."""
+    """One page of the list of databases. Pages after the last database are empty."""
 
     result_info: PageInfo
 
@@ -72,7 +74,11 @@ class Directory:
     async def list_databases(
         self, account: Account, page: Page = 1, per_page: PerPage = limits.HTTP_PAGE, name: str = ""
     ) -> Response:
-        """Lists databases by name; name: a part of it."""
+        """List databases.
+
+        The list is sorted by name. The `name` parameter selects databases whose names contain that string.
+        Requires the `read` scope for all databases.
+        """
         found = [one for one in await self._management.databases() if name in one.name]
         begin = (page - 1) * per_page
         shown = [_summary(one) for one in found[begin : begin + per_page]]
@@ -80,7 +86,10 @@ class Directory:
         return answered(shown, result_info=info)
 
     async def create_database(self, request: Request, account: Account, body: NewDatabase) -> Response:
-        """Makes a database."""
+        """Create a database.
+
+        Read replication defaults to `auto`. Requires the `admin` scope for all databases.
+        """
         request.state.database = body.name
         if body.jurisdiction is not None:
             instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
@@ -91,28 +100,44 @@ class Directory:
         return answered({**_summary(made), "created_in_region": made.region.upper()})
 
     async def get_database(self, account: Account, database: Name, fields: Fields = "") -> Response:
-        """Shows a database, by name or uuid; it is asked itself if num_tables or file_size are wanted."""
+        """Get the details of a database.
+
+        The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
+        omit them. Requires the `read` scope.
+        """
         entry = await self._management.lookup(plain_name(database))
         return answered(await self._shown(entry, {one.strip() for one in fields.split(",") if one.strip()}))
 
     async def update_database(self, account: Account, database: Name, body: Update) -> Response:
-        """Changes where a database has replicas."""
+        """Turn read replication on or off for a database.
+
+        The body must contain `read_replication`. Requires the `admin` scope.
+        """
         return await self._replicate(database, body.read_replication.mode)
 
     async def edit_database(self, account: Account, database: Name, body: PartialUpdate) -> Response:
-        """Changes what is given."""
+        """Update only the database settings that the request contains.
+
+        The only setting is `read_replication`. Requires the `admin` scope.
+        """
         mode = body.read_replication.mode if body.read_replication else ""
         return await self._replicate(database, mode)
 
     async def delete_database(self, account: Account, database: Name) -> Response:
-        """Removes a database."""
+        """Delete a database.
+
+        You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
+        """
         await self._management.delete(plain_name(database))
         return answered(None)
 
     async def undelete_database(
         self, account: Account, database: Name, body: Undelete | None = None
     ) -> Response:
-        """Brings a deleted database back, by its uuid or name, while cold storage keeps it."""
+        """Recover a deleted database from cold storage.
+
+        The recovered database has a new UUID, and its former UUID also continues to work. Requires the `admin` scope.
+        """
         wanted = new_name(body.new_name) if body and body.new_name else ""
         return answered(_summary(await self._management.undelete(plain_name(database), wanted)))
 

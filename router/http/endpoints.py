@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
@@ -17,18 +18,18 @@ BASE: Final = "/client/v4"
 DATABASES: Final = "/accounts/{account}/d1/database"
 DATABASE: Final = DATABASES + "/{database}"
 
-_BEARER: Final = HTTPBearer(auto_error=False, description="An API token of the system.")
+_BEARER: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
 _FAILURES: Final = {
-    400: "Refused; nothing was applied.",
-    401: "There is no token.",
-    403: "The token may not do this.",
-    404: "There is no such database, transfer or path.",
-    408: "The body came too slowly.",
-    413: "The body is too large.",
-    424: "Nobody can say whether it took effect, or it met a defect of raylite; read before you repeat it.",
-    429: "Too much is under way. Not run; try again.",
-    500: "Something is damaged.",
-    503: "Not run; try again.",
+    400: "The request or its SQL is invalid. Nothing was applied.",
+    401: "The request has no API token.",
+    403: "The API token is invalid, has expired, or does not permit this request.",
+    404: "The database, import, export or path does not exist.",
+    408: "The request body did not arrive in time. Nothing was run.",
+    413: "The request body is too large. Nothing was run.",
+    424: "The request may have taken effect. Check whether it did before you retry it.",
+    429: "A queue is full, or the client exceeded the rate limit. Nothing was run. Try again later.",
+    500: "raylite detected corrupt data and did not use it.",
+    503: "The database is unavailable, or the gateway is overloaded. Nothing was run. Try again later.",
 }
 
 _BYTES: Final = {"schema": {"type": "string", "format": "binary"}}
@@ -55,7 +56,9 @@ class Endpoints:
         bytes_in: str = "",
         bytes_out: str = "",
     ) -> None:
-        """One more; the endpoint's name is its operation id, its docstring the description.
+        """One more; the endpoint's name is its operation id.
+
+        The first paragraph of the endpoint's docstring is the OpenAPI summary, and the rest is the description.
 
         result: its answer, None if that is no JSON; signed: whoever knows its URL may; bytes_in, bytes_out: the content
         type of a body, or an answer, that is no JSON.
@@ -66,6 +69,7 @@ class Endpoints:
         if bytes_out:
             responses[200] = {"content": {bytes_out: _BYTES}}
         taken = {"requestBody": {"required": True, "content": {bytes_in: _BYTES}}} if bytes_in else None
+        summary, _, description = (inspect.getdoc(endpoint) or "").partition("\n\n")
         self.router.add_api_route(
             path,
             endpoint,
@@ -73,6 +77,8 @@ class Endpoints:
             response_model=result,
             response_class=JSONResponse if result else Response,
             operation_id=endpoint.__name__,
+            summary=summary,
+            description=description,
             openapi_extra=taken,
             responses=responses,
             dependencies=[] if signed else [Depends(_BEARER)],

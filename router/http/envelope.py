@@ -44,14 +44,14 @@ _CODES: Final = {401: NO_LEAVE, 403: NO_LEAVE, 404: NOT_FOUND, 405: NO_ROUTE}
 
 
 class Message(BaseModel):
-    """One error, or one message."""
+    """An error or informational message, with its Cloudflare API code."""
 
     code: int
     message: str
 
 
 class Answered(BaseModel, Generic[T]):
-    """A request that was done."""
+    """The response to a successful request."""
 
     success: Literal[True]
     result: T
@@ -60,7 +60,7 @@ class Answered(BaseModel, Generic[T]):
 
 
 class Failed(BaseModel):
-    """A request that was not."""
+    """The response to a failed request. `errors` contains the reason."""
 
     success: Literal[False]
     result: None

@@ -83,7 +83,11 @@ class Exports:
     async def export_database(
         self, request: Request, account: Account, database: Name, body: ExportBody
     ) -> Response:
-        """Begins an export, or says how far one is."""
+        """Start or poll an export of a database as SQL.
+
+        To poll, send the `at_bookmark` of the previous response as `current_bookmark`. The gateway cancels an export
+        that is not polled for a minute. A SQL export cannot include virtual tables. Requires the `read` scope.
+        """
         entry = await self._management.lookup(plain_name(database))
         key = body.current_bookmark or await self._begin(request, entry, body.dump_options or DumpOptions())
         found = self._of(entry, key)
@@ -92,7 +96,10 @@ class Exports:
         return answered(_state(found, key, base_of(request)))
 
     async def fetch_export(self, key: str) -> Response:
-        """The file."""
+        """Download the SQL file of a completed export.
+
+        Use the `signed_url` from the export's result. The URL requires no token.
+        """
         found = self._kept.get(key)
         if found.job.status != "complete":
             raise Rejected(404, "the export is still running or has failed. Poll the export for its status.")

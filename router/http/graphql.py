@@ -60,7 +60,11 @@ class Graphql:
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
 
     async def graphql(self, request: Request, body: GraphqlBody) -> Response:
-        """What queries have run by way of this gateway since its start."""
+        """Get query statistics for `wrangler d1 info` and `wrangler d1 insights`.
+
+        Only `d1AnalyticsAdaptiveGroups` and `d1QueriesAdaptiveGroups` are supported. The statistics cover the queries
+        that this gateway has served since it started. Requires the `read` scope.
+        """
         try:
             wanted = _filter(body.variables)
             admitted = await self._guard.admit(request, Scope.READ, wanted.database)

@@ -96,7 +96,12 @@ class Imports:
     async def import_database(
         self, request: Request, account: Account, database: Name, body: ImportBody
     ) -> Response:
-        """Asks where to put a file, has it applied, or says how far that is."""
+        """Prepare, start or poll the import of a file.
+
+        The `init` action returns an upload URL. After the upload, `ingest` applies the file in one transaction, and
+        `poll` reports the progress. If the same file is already uploaded and waiting, `init` starts its import
+        instead. Requires the `admin` scope.
+        """
         entry = await self._management.lookup(plain_name(database))
         match body:
             case Poll():
@@ -111,7 +116,11 @@ class Imports:
         return answered(await self._ingest(entry, key, body.etag, await self._guard.who(request)))
 
     async def put_upload(self, request: Request, key: str) -> Response:
-        """Takes the file, the body of the request; answers its MD5 as ETag."""
+        """Upload the file for an import.
+
+        Send the file as the request body to the `upload_url` that `init` returned. The URL requires no token.
+        The response has the file's MD5 in the `ETag` header.
+        """
         upload = self._kept.get(key)
         if upload.writing or upload.job is not None:
             raise Rejected(

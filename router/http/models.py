@@ -10,32 +10,32 @@ from pydantic import BaseModel, FailFast, Field
 from raylite.policies import limits
 from raylite.policies.names import REGION_CHARACTERS
 
-Account = Annotated[str, Path(description="Any text: all accounts are one.")]
-Name = Annotated[str, Path(description="A database, by its name or uuid.")]
+Account = Annotated[str, Path(description="Any value. raylite has no accounts and ignores this parameter.")]
+Name = Annotated[str, Path(description="The name or UUID of the database.")]
 Bookmark = str
 
 
 class Sql(BaseModel):
-    """One text of one or more statements; the parameters are the last one's."""
+    """A SQL string of one or more statements. `params` are bound to the last statement."""
 
     sql: str
     params: list[Any] | None = None
 
 
 class Batch(BaseModel):
-    """Several texts, in one transaction."""
+    """Several SQL strings that run in one transaction."""
 
     batch: Annotated[list[Sql], FailFast(), Field(max_length=limits.BATCH_STATEMENTS)]
 
 
 class Timings(BaseModel):
-    """Where the time went, in milliseconds."""
+    """The execution time of a statement, in milliseconds."""
 
     sql_duration_ms: float
 
 
 class Meta(BaseModel):
-    """What was done, and who did it."""
+    """Statistics of an import, and the actor that ran it. `rows_read` and `rows_written` are estimates."""
 
     served_by: str
     served_by_region: str
@@ -50,14 +50,14 @@ class Meta(BaseModel):
 
 
 class QueryMeta(Meta):
-    """What a statement did, and who ran it."""
+    """Statistics of a statement, and the actor that ran it. `rows_read` and `rows_written` are estimates."""
 
     timings: Timings
     total_attempts: int
 
 
 class QueryResult(BaseModel):
-    """A statement's rows as objects."""
+    """The result of one statement, with each row as an object."""
 
     success: Literal[True]
     results: list[dict[str, Any]]
@@ -65,14 +65,14 @@ class QueryResult(BaseModel):
 
 
 class Table(BaseModel):
-    """Rows as arrays."""
+    """Column names, and rows as arrays of values in the same order."""
 
     columns: list[str]
     rows: list[list[Any]]
 
 
 class RawResult(BaseModel):
-    """A statement's rows as arrays."""
+    """The result of one statement, with each row as an array."""
 
     success: Literal[True]
     results: Table
@@ -80,13 +80,16 @@ class RawResult(BaseModel):
 
 
 class ReadReplication(BaseModel):
-    """Where replicas are: in every region, or nowhere."""
+    """The read replication setting. With `auto`, raylite runs read replicas. With `disabled`, it runs none."""
 
     mode: Literal["auto", "disabled"]
 
 
 class NewDatabase(BaseModel):
-    """A database to make."""
+    """A request to create a database.
+
+    `primary_location_hint` names the region for the primary. raylite rejects a request that sets `jurisdiction`.
+    """
 
     name: str
     primary_location_hint: Annotated[str, Field(max_length=REGION_CHARACTERS)] | None = None
@@ -95,25 +98,25 @@ class NewDatabase(BaseModel):
 
 
 class Update(BaseModel):
-    """What a database is to be."""
+    """The new settings of a database."""
 
     read_replication: ReadReplication
 
 
 class PartialUpdate(BaseModel):
-    """What of a database is to change."""
+    """The settings to change. Omitted settings keep their values."""
 
     read_replication: ReadReplication | None = None
 
 
 class Undelete(BaseModel):
-    """How a deleted database comes back."""
+    """A request to recover a deleted database. Without `new_name`, the database keeps its former name."""
 
     new_name: str | None = None
 
 
 class DatabaseSummary(BaseModel):
-    """A database in a list."""
+    """One entry in the list of databases."""
 
     uuid: str
     name: str
@@ -124,7 +127,7 @@ class DatabaseSummary(BaseModel):
 
 
 class Database(BaseModel):
-    """A database; fields that were not asked for are missing."""
+    """The details of a database. If the request sets `fields`, only those fields are present."""
 
     uuid: str | None = None
     name: str | None = None
@@ -138,7 +141,7 @@ class Database(BaseModel):
 
 
 class PageInfo(BaseModel):
-    """Which part of a list this is."""
+    """Pagination details: `count` entries are on this page, and `total_count` entries are on all pages."""
 
     count: int
     page: int
@@ -147,13 +150,13 @@ class PageInfo(BaseModel):
 
 
 class Moment(BaseModel):
-    """A state of a database."""
+    """A bookmark that identifies a point in a database's history."""
 
     bookmark: Bookmark
 
 
 class Restored(BaseModel):
-    """A restore: the state now, and the one before, which undoes it."""
+    """The result of a restore. To undo the restore, restore the database to `previous_bookmark`."""
 
     bookmark: Bookmark
     previous_bookmark: Bookmark
@@ -161,7 +164,7 @@ class Restored(BaseModel):
 
 
 class DumpOptions(BaseModel):
-    """What of a database."""
+    """The parts of the database to export. By default, the export has the schema and data of all tables."""
 
     no_schema: bool = False
     no_data: bool = False
@@ -169,7 +172,7 @@ class DumpOptions(BaseModel):
 
 
 class ExportBody(BaseModel):
-    """Begins an export, or with `at_bookmark` of an earlier answer asks about one."""
+    """A request to start an export. To poll instead, set `current_bookmark` to the export's `at_bookmark`."""
 
     output_format: Literal["polling"]
     dump_options: DumpOptions | None = None
@@ -177,14 +180,18 @@ class ExportBody(BaseModel):
 
 
 class ExportedFile(BaseModel):
-    """Where the file is: a URL that needs no token, for an hour."""
+    """The download URL of a completed export.
+
+    The URL requires no token and expires an hour after its last use. After the first download, the gateway can remove
+    the file earlier to free space for other exports.
+    """
 
     filename: str
     signed_url: str
 
 
 class ExportState(BaseModel):
-    """How far an export is."""
+    """The progress of an export. `at_bookmark` identifies the export for polling."""
 
     success: Literal[True]
     type: Literal["export"]
@@ -196,14 +203,14 @@ class ExportState(BaseModel):
 
 
 class Init(BaseModel):
-    """Asks where to put a file with this MD5."""
+    """A request for an upload URL. `etag` is the MD5 of the file, in hexadecimal."""
 
     action: Literal["init"]
     etag: Annotated[str, Field(pattern="^[0-9a-fA-F]{32}$")]
 
 
 class Ingest(BaseModel):
-    """Has the file applied that was put there."""
+    """A request to apply an uploaded file. `filename` comes from the response to `init`."""
 
     action: Literal["ingest"]
     etag: Annotated[str, Field(pattern="^[0-9a-fA-F]{32}$")]
@@ -211,7 +218,7 @@ class Ingest(BaseModel):
 
 
 class Poll(BaseModel):
-    """Asks about an import with `at_bookmark` of an earlier answer."""
+    """A request for the progress of an import. Set `current_bookmark` to the import's `at_bookmark`."""
 
     action: Literal["poll"]
     current_bookmark: str
@@ -221,14 +228,14 @@ ImportBody = Annotated[Init | Ingest | Poll, Field(discriminator="action")]
 
 
 class UploadPlace(BaseModel):
-    """Where to put the file: a URL that needs no token."""
+    """The URL to upload the file to with `PUT`. The URL requires no token."""
 
     filename: str
     upload_url: str
 
 
 class ImportResult(BaseModel):
-    """A file that was applied."""
+    """The result of a completed import."""
 
     final_bookmark: Bookmark
     num_queries: int
@@ -236,7 +243,7 @@ class ImportResult(BaseModel):
 
 
 class ImportState(BaseModel):
-    """How far an import is."""
+    """The progress of an import. `at_bookmark` identifies the import for polling."""
 
     success: Literal[True]
     type: Literal["import"]
@@ -249,7 +256,7 @@ class ImportState(BaseModel):
 
 
 class GraphqlBody(BaseModel):
-    """A question of `wrangler d1 info` or `insights`."""
+    """A GraphQL query from `wrangler d1 info` or `wrangler d1 insights`."""
 
     query: str
     operationName: str | None = None
@@ -257,7 +264,7 @@ class GraphqlBody(BaseModel):
 
 
 class GraphqlAnswer(BaseModel):
-    """Groups of queries, or errors."""
+    """Query statistics in `data`, or the reason for a failure in `errors`."""
 
     data: dict[str, Any] | None
     errors: list[dict[str, str]] | None

@@ -33,32 +33,50 @@ class Databases(Protocol):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """That a request may go on, with this database: by id if its token is for that one alone, else as it was named."""
+    """Permission for an HTTP request to proceed, returned by `Authorizer.check`.
+
+    Attributes:
+        database: The name or id of the database that the request may use, or "" if the request concerns all databases.
+            Use the id to prevent access to a later database with the same name.
+    """
 
     database: str
 
 
 class Authorizer(Protocol):
-    """Decides who may do what."""
+    """The interface for custom access control in the HTTP API.
+
+    Pass an object with these two coroutine methods to `raylite.http.application`. It replaces raylite's API tokens.
+    """
 
     async def check(self, token: str, scope: Scope, database: str) -> bool | Leave | None:
         """Decide whether a request may proceed.
 
+        A query is accepted with either `Scope.WRITE` or `Scope.READ`, so raylite can call this method several times for
+        one request. If only `Scope.READ` is granted, statements that write fail.
+
         Args:
             token: The bearer token, or "" if the request has none.
             scope: The access that the request needs.
-            database: The name or id in the request, or "" if it concerns all databases.
+            database: The database name or id in the request, or "" if the request concerns all databases.
 
         Returns:
             True or a `Leave` to grant access. True means `Leave(database)`. Any other value denies access.
 
         Raises:
-            Unavailable: The decision cannot be made now.
+            Unavailable: Access cannot be checked now. The client receives an error, and the request does not run.
         """
         ...
 
     async def who(self, token: str) -> str:
-        """The name of the token's holder for the audit line, "" if it is not known by now."""
+        """Return the name of the token's owner, for the audit log.
+
+        Args:
+            token: The bearer token, or "" if the request has none.
+
+        Returns:
+            The owner's name, or "" if the token is unknown.
+        """
         ...
 
 

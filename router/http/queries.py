@@ -28,8 +28,9 @@ Session = Annotated[
     str | None,
     Header(
         alias=BOOKMARK,
-        description="Asks in a session: a bookmark that is to be seen, first-primary or first-unconstrained. "
-        "The answer has its bookmark. Without this header the primary answers.",
+        description="Runs the query in a session. Send `first-primary`, `first-unconstrained`, or a bookmark from an "
+        "earlier response. The response has the session's new bookmark in the same header. Without this header, the "
+        "query runs on the primary.",
     ),
 ]
 
@@ -50,13 +51,21 @@ class Queries:
     async def query(
         self, request: Request, account: Account, database: Name, body: Sql | Batch, session: Session = None
     ) -> Response:
-        """Runs statements in one transaction; rows as objects."""
+        """Run SQL and return each row as an object.
+
+        All statements run in one transaction, and the response has one result for each statement.
+        Reads require the `read` scope, and writes require the `write` scope.
+        """
         return await self._run(request, database, body, session, "")
 
     async def raw(
         self, request: Request, account: Account, database: Name, body: Sql | Batch, session: Session = None
     ) -> Response:
-        """Runs statements in one transaction; rows as arrays."""
+        """Run SQL and return each row as an array.
+
+        All statements run in one transaction, and the response has one result for each statement.
+        Reads require the `read` scope, and writes require the `write` scope.
+        """
         return await self._run(request, database, body, session, ROWS_AND_COLUMNS)
 
     async def _run(

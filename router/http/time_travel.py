@@ -19,8 +19,10 @@ from raylite.router.http.models import Account, Moment, Name, Restored
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import plain_name
 
-Timestamp = Annotated[str, Query(description="A time such as 2026-01-31T12:00:00Z.")]
-GivenBookmark = Annotated[str, Query(alias="bookmark", description="The state that is to be restored.")]
+Timestamp = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
+GivenBookmark = Annotated[
+    str, Query(alias="bookmark", description="The bookmark to restore the database to.")
+]
 
 
 class TimeTravel:
@@ -38,7 +40,10 @@ class TimeTravel:
         endpoints.add("POST", f"{DATABASE}/time_travel/restore", self.restore, restoring, Answered[Restored])
 
     async def get_bookmark(self, account: Account, database: Name, timestamp: Timestamp = "") -> Response:
-        """The bookmark of now, or of the newest entry that is not later than a time."""
+        """Get the current bookmark of a database, or its bookmark at a past time.
+
+        With `timestamp`, the bookmark identifies the last write at or before that time. Requires the `read` scope.
+        """
         opened = await self._management.open(plain_name(database))
         if not timestamp:
             return answered({"bookmark": await _newest(opened)})
@@ -48,7 +53,11 @@ class TimeTravel:
     async def restore(
         self, account: Account, database: Name, given: GivenBookmark = "", timestamp: Timestamp = ""
     ) -> Response:
-        """Makes the database what it was then, as one write."""
+        """Restore a database to a bookmark or a past time.
+
+        Send either `bookmark` or `timestamp`. The restore is a single write. To undo it, restore the database to the
+        `previous_bookmark` in the response. Requires the `admin` scope.
+        """
         moment = _moment(given, timestamp)
         opened = await self._management.open(plain_name(database))
         found = await opened.restore(moment)
