@@ -49,7 +49,7 @@ def distance_of(settings: Settings) -> Distance | None:
 
 def answers_nothing(connection: Connection, payload: Payload) -> None:
     """The handler of whoever only asks."""
-    raise Unreachable("whoever dialled", "it answers nothing")
+    raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
 
 class Surroundings(Protocol):
@@ -80,7 +80,7 @@ class Surroundings(Protocol):
         ...
 
     async def keep_spare(self, mark: Path) -> None:
-        """See `spare.keep_spare`."""
+        """See `ray_actors.keep_spare`."""
         ...
 
     def gauge(self, name: str, value: float, **tags: str) -> None:
@@ -161,7 +161,7 @@ class Service:
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """The answer to a request, now or later; raises an `Error` to refuse it."""
-        raise TypeError(f"{type(self).__name__} answers nothing")
+        raise TypeError(f"{type(self).__name__} does not accept requests")
 
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
         """A connection to the actor of this name, resolved anew; raises `Unreachable` or `Unauthorized`."""

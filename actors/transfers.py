@@ -47,9 +47,11 @@ class Stop:
     def check(self) -> None:
         """Raises `Interrupted` if the work is to end. Any thread may call it."""
         if self._asked:
-            raise Interrupted("the transfer")
+            raise Interrupted("the import or export")
         if self.left < 0:
-            raise Interrupted("the transfer, which had no time left,")
+            raise Interrupted(
+                "an import or export that exceeded its timeout", "Try again with a longer timeout."
+            )
 
 
 class Transfer(Protocol):
@@ -84,9 +86,13 @@ class Transfers(Generic[T]):
     def reserve(self) -> None:
         """Counts one that is about to be made; raises `Overloaded`. `hold` or `release` must follow."""
         if self._stopped:
-            raise Unreachable(self._owner, "it is stopping")
+            raise Unreachable(self._owner, "the actor is stopping")
         if self._opening + len(self._held) + len(self._endings) >= limits.TRANSFERS:
-            raise Overloaded(f"transfers of {self._owner}", limits.TRANSFERS)
+            raise Overloaded(
+                f"{self._owner} is already running its maximum of {limits.TRANSFERS} imports or exports",
+                limits.TRANSFERS,
+                "Try again when one of them has finished.",
+            )
         self._opening += 1
 
     def release(self) -> None:
@@ -107,7 +113,11 @@ class Transfers(Generic[T]):
         """The transfer of this id; raises `Unreachable` if there is none."""
         found = self._held.get(key)
         if found is None:
-            raise Unreachable(f"{self._owner}: transfer {key}", "it was given up, or its actor started anew")
+            raise Unreachable(
+                f"{self._owner}: transfer {key}",
+                "the import or export was cancelled, because it was idle for too long or the actor restarted",
+                "Start the import or export again.",
+            )
         self._timers[key].cancel()
         self._timers[key] = self._timer(key)
         return found

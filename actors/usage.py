@@ -1,4 +1,4 @@
-"""What an actor is asked for, and what watchers of a system are told of it (docs/operations.md, Metrics)."""
+"""What an actor is asked for, and what watchers of a system are told of it (docs/reference/metrics.md)."""
 
 from __future__ import annotations
 

@@ -48,9 +48,10 @@ class Held(msgspec.Struct, frozen=True):
         """Raises `Corrupt` if there was more: nobody may take what is held for the newest state."""
         if self.gap:
             reason = (
-                f"objects between {self.newest.bookmark} and {self.gap} are missing or damaged: bring them back, from "
-                "a backup maybe. A database in use goes on without them within an hour or so; of any other one "
-                "remove that segment and all behind it, which is lost then, and try again"
+                f"objects between {self.newest.bookmark} and {self.gap} are missing or corrupt. Restore "
+                "them from a backup if you have one. A database that is in use recovers without them "
+                "in about an hour. For any other database, you can delete that segment and all later "
+                "segments, which loses their writes, and try again"
             )
             raise Corrupt("cold storage", names.folder(self.manifest.state.database_id), reason)
 
@@ -145,7 +146,7 @@ class Archive:
             except Corrupt as error:
                 if error.where in damaged or _parsed_segment(error.where) is None:
                     raise
-                damaged[error.where] = str(error)
+                damaged[error.where] = error.summary
 
     def plan(self, goal: Bookmark, without: Collection[str] = ()) -> Plan:
         """What to read to have the database at `goal`, a whole entry; nothing of what `without` names.
@@ -153,15 +154,19 @@ class Archive:
         Raises `BookmarkError` if the archive does not lead there, `Corrupt` if it only does by way of `without`.
         """
         if goal.history != origin(self.database_id).history:
-            raise BookmarkError(str(goal), "is of another database")
+            raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         problems: dict[str, str] = {}
         for manifest in self._manifests(without, problems, goal):
             if chain := self.lead(manifest.state.bookmark, goal, without):
                 return Plan(goal, manifest, chain)
         if problems or without:
-            reason = "; ".join(problems.values()) or "no other objects lead there"
-            raise Corrupt("cold storage", f"the way to {goal}", reason)
-        raise BookmarkError(str(goal), "is not in what cold storage keeps of this database")
+            reason = "; ".join(problems.values()) or "the intact objects are not enough to restore this state"
+            raise Corrupt("cold storage", f"history up to {goal}", reason)
+        raise BookmarkError(
+            str(goal),
+            "is not in the history that cold storage keeps of this database",
+            "`raylite time-travel info` shows the range that can be restored.",
+        )
 
     def last_whole(self, steps: Sequence[Step], until_us: int | None = None) -> Entry | None:
         """The last entry in these steps that is whole, its time at most `until_us`; None if there is none."""
@@ -198,10 +203,12 @@ class Archive:
             if problems:
                 raise Corrupt("cold storage", names.folder(self.database_id), "; ".join(problems.values()))
             return None
-        problem = f"segments behind {best.chain.end} do not continue the log"
+        problem = f"the log in cold storage has a gap after {best.chain.end}"
         behind = [name for name, _ in self.segments() if name.reach > best.chain.reach]
         return msgspec.structs.replace(
-            best, problems=(*problems.values(), problem), gap=min(map(str, behind), default="the log's end")
+            best,
+            problems=(*problems.values(), problem),
+            gap=min(map(str, behind), default="the end of the log"),
         )
 
     def _held(self, manifest: Manifest, chain: Chain, sizes: dict[str, int]) -> Held:
@@ -221,7 +228,7 @@ class Archive:
             try:
                 manifest = read_manifest(self.store, name)
             except Corrupt as error:
-                problems[str(name)] = str(error)
+                problems[str(name)] = error.summary
                 continue
             if manifest.objects.isdisjoint(bad):
                 yield manifest

@@ -29,7 +29,7 @@ def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Gene
     try:
         return _reach(archive, generation, goal)
     except BookmarkError as error:
-        raise Unreachable(archive.store.address, str(error)) from error
+        raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
 
 
 def advance(archive: Archive, generation: Generation, until: Bookmark | None = None) -> Generation:
@@ -46,7 +46,10 @@ def advance(archive: Archive, generation: Generation, until: Bookmark | None = N
             return generation
         goal = held.newest.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
-            raise Unreachable(archive.store.address, f"it holds more than {until}: another primary reigns")
+            raise Unreachable(
+                f"cold storage {archive.store.address}",
+                f"the stored log continues after {until}, so another primary has taken over",
+            )
         generation = _reach(archive, generation, goal)
         if boottime() - began < COLD_NEAR_SECONDS:
             return generation
@@ -58,9 +61,9 @@ def _reach(archive: Archive, generation: Generation, goal: Bookmark) -> Generati
         try:
             return _follow(archive, generation, goal, chain)
         except Corrupt as error:
-            return _restore(archive, generation, goal, str(error))
+            return _restore(archive, generation, goal, error.summary)
     return _restore(
-        archive, generation, goal, f"the log that is held does not lead from {generation.certain}"
+        archive, generation, goal, f"the log in cold storage does not continue from {generation.certain}"
     )
 
 

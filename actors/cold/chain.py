@@ -138,7 +138,7 @@ class Segments:
                 self._places[name] = frozenset(one.digest for one in places)
             return place.digest in self._places[name]
         except Corrupt as error:
-            self.damaged[name] = str(error)
+            self.damaged[name] = error.summary
             return False
 
 

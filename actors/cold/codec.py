@@ -40,10 +40,10 @@ def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
 def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
     """How long the envelope is that begins with `head`; raises `Corrupt` if none does."""
     if len(head) < ENVELOPE_BYTES:
-        raise Corrupt("cold storage", where, f"{len(head)} bytes")
+        raise Corrupt("cold storage", where, f"header is truncated ({len(head)} bytes)")
     found, _, length = _FIXED.unpack_from(head)
     if found != magic:
-        raise Corrupt("cold storage", where, f"it begins with {found!r}")
+        raise Corrupt("cold storage", where, f"unexpected magic number {found!r}")
     return ENVELOPE_BYTES + int(length)
 
 
@@ -60,19 +60,19 @@ def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = V
     size = sealed_bytes(magic, data, where)
     body = data[ENVELOPE_BYTES:size]
     if len(data) < size or check(data[: _FIXED.size] + body) != data[_FIXED.size : ENVELOPE_BYTES]:
-        raise Corrupt("cold storage", where, "its head does not have its checksum")
-    check_stored(f"Cold storage at {where}", version_of(data), newest)
+        raise Corrupt("cold storage", where, "header checksum mismatch")
+    check_stored(f"cold storage object {where}", version_of(data), newest)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
-        raise Corrupt("cold storage", where, str(error)) from error
+        raise Corrupt("cold storage", where, f"header cannot be decoded: {error}") from error
 
 
 def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> T:
     """The body of an envelope that is a whole object."""
     body, size = unseal(magic, data, kind, where, newest)
     if size != len(data):
-        raise Corrupt("cold storage", where, f"{len(data)} bytes where {size} must be")
+        raise Corrupt("cold storage", where, f"object has {len(data)} bytes, expected {size}")
     return body
 
 
@@ -88,10 +88,10 @@ def unpack(frame: bytes, size: int, where: str) -> bytes:
     """
     try:
         if zstandard.frame_content_size(frame) != size:
-            raise Corrupt("cold storage", where, f"a frame is not of {size} bytes")
+            raise Corrupt("cold storage", where, f"zstd frame does not declare the expected {size} bytes")
         data = zstandard.ZstdDecompressor().decompress(frame, max_output_size=size)
     except zstandard.ZstdError as error:
-        raise Corrupt("cold storage", where, str(error)) from error
+        raise Corrupt("cold storage", where, f"decompression failed: {error}") from error
     if len(data) != size:
-        raise Corrupt("cold storage", where, f"{len(data)} bytes in a frame of {size}")
+        raise Corrupt("cold storage", where, f"zstd frame has {len(data)} bytes, expected {size}")
     return data

@@ -71,14 +71,14 @@ def prove(store: Store, database_id: str, folder: Path) -> Proven:
     try:
         held = archive.held()
         if held is None:
-            return Proven(database_id, problems=("nothing of it is there",))
+            return Proven(database_id, problems=("no snapshot of this database was found",))
         held.check_whole()
         restore(archive, held.newest.bookmark, RealFiles(), path)
         with closing(Engine.past(path)) as engine:
             problems = engine.integrity_check()
         size = path.stat().st_size
     except Corrupt as error:
-        return Proven(database_id, problems=(str(error),))
+        return Proven(database_id, problems=(error.summary,))
     finally:
         path.unlink(missing_ok=True)
     return Proven(database_id, str(held.newest.bookmark), held.newest.time_us, size, tuple(problems))

@@ -86,9 +86,14 @@ class FolderStore(ObjectStore):
             found = b""
         if self._marker not in (b"", found):
             reason = (
-                "the marker that it had is gone, so another folder is there now, or its disk is not mounted"
+                "the marker file is missing or has changed, so the directory was replaced or its disk "
+                "is not mounted"
             )
-            raise Unreachable(f"cold storage {self.address}", reason)
+            raise Unreachable(
+                f"cold storage {self.address}",
+                reason,
+                "Mount the disk or put the original directory back, then try again.",
+            )
         self._marker = found
 
     def _put(self, name: str, data: bytes) -> None:
@@ -144,7 +149,10 @@ def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
         return OPENERS[scheme](address, seconds)
     if separator or not Path(address).is_absolute():
         schemes = ", ".join(f"{one}://" for one in OPENERS)
-        raise ParameterError(f"{address} is no place for cold storage: give an absolute path, or {schemes}")
+        raise ParameterError(
+            f"{address!r} is not a valid location for cold storage",
+            f"Use an absolute path or a URL ({schemes}).",
+        )
     return FolderStore(Path(address), seconds)
 
 

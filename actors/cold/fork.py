@@ -57,7 +57,9 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
         fetch_small(archive.store, names.pin_name(owner, fork_id))
     _check_still_there(archive, plan)
     if clock() > end:
-        raise Unreachable(f"cold storage {archive.store.address}", f"a fork took over {COLD_RUN_SECONDS:g} s")
+        raise Unreachable(
+            f"cold storage {archive.store.address}", f"the fork timed out after {COLD_RUN_SECONDS:g} s"
+        )
     return write_manifest(archive.store, manifest)
 
 
@@ -94,4 +96,8 @@ def _check_still_there(archive: Archive, plan: Plan) -> None:
     try:
         read_manifest(archive.store, plan.manifest.state.name)
     except Corrupt as error:
-        raise BookmarkError(str(plan.goal), "is not kept by cold storage any more") from error
+        raise BookmarkError(
+            str(plan.goal),
+            "is no longer in the history that cold storage keeps of this database",
+            "`raylite time-travel info` shows the range that can be restored.",
+        ) from error

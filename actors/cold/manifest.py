@@ -117,19 +117,30 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         """Raises `Corrupt` unless it can be the manifest of that name."""
         state = self.state
         if not is_id(state.database_id) or str(state.name) != where:
-            raise Corrupt("cold storage", where, f"it is the manifest of {state.database_id[:200]!r}")
+            raise Corrupt(
+                "cold storage",
+                where,
+                f"manifest of database {state.database_id[:200]!r} does not match its object name",
+            )
         if state.bookmark.history != origin(state.database_id).history:
-            raise Corrupt("cold storage", where, "its bookmark is of another database")
+            raise Corrupt("cold storage", where, "manifest has a bookmark of another database")
         if state.page_size != PAGE_SIZE or state.database_pages < 1 or not self.chunks:
-            raise Corrupt("cold storage", where, f"{state.database_pages} pages of {state.page_size} bytes")
+            raise Corrupt(
+                "cold storage",
+                where,
+                f"manifest has an invalid size ({state.database_pages} pages of {state.page_size} bytes in "
+                f"{len(self.chunks)} chunks)",
+            )
         if any(one.pages < 1 or len(one.digest) != CHUNK_DIGEST_BYTES for one in self.chunks):
-            raise Corrupt("cold storage", where, "a chunk without pages")
+            raise Corrupt("cold storage", where, "manifest lists an empty chunk or an invalid digest")
         if not self.tails and sum(one.pages for one in self.chunks) != state.database_pages:
-            raise Corrupt("cold storage", where, f"its chunks are not {state.database_pages} pages")
+            raise Corrupt(
+                "cold storage", where, f"manifest's chunks do not add up to {state.database_pages} pages"
+            )
         try:
             _ = self.objects, self.owners  # what cannot be the name of an object shows here
         except ParameterError as error:
-            raise Corrupt("cold storage", where, str(error)) from error
+            raise Corrupt("cold storage", where, error.summary) from error
 
 
 def read_manifest(store: Store, name: SnapshotName) -> Manifest:

@@ -109,11 +109,12 @@ def _newest(store: Store) -> _Newest | None:
 def _required(store: Store) -> _Newest:
     found = _newest(store)
     if found is None:
-        reason = (
-            "it has no marker of a system, so this node does not see what the others see: "
-            "`raylite up --cold PLACE` names a place that all of them do"
+        raise Unreachable(
+            f"cold storage {store.address}",
+            "raylite's marker file was not found, so the location is wrong or is not shared with this node",
+            "Check the path or URL. Every node must see the same storage at the location given to "
+            "`raylite up --cold`.",
         )
-        raise Unreachable(f"cold storage {store.address}", reason)
     return found
 
 

@@ -1,4 +1,4 @@
-"""Names of objects in cold storage; their text order is the order of history. Layout: docs/formats.md.
+"""Names of objects in cold storage; their text order is the order of history. Layout: docs/internals/formats.md.
 
 A name says what an object should be; what it is says the object, which is checked against its name.
 """
@@ -33,7 +33,7 @@ def is_id(text: str) -> bool:
 def folder(database_id: str) -> str:
     """The folder of a database's archive; raises `ParameterError` if the id cannot be a part of a name."""
     if not is_id(database_id):
-        raise ParameterError(f"{database_id[:200]!r} cannot be the id of a database in cold storage")
+        raise ParameterError(f"{database_id[:200]!r} is not a valid database id for cold storage")
     return f"{DATABASES}/{database_id}"
 
 
@@ -120,10 +120,10 @@ class SegmentName(msgspec.Struct, frozen=True):
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS:
-            raise Corrupt("cold storage", name, "it is no name of a segment")
+            raise Corrupt("cold storage", name, "invalid name for a log segment")
         last, after = _bookmark(parts[0], name), _bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
-            raise Corrupt("cold storage", name, "it ends before it begins")
+            raise Corrupt("cold storage", name, "log segment's name has an empty or reversed range")
         return cls(database_id, after, last, _time(parts[2], name), _ENDS[parts[3]])
 
 
@@ -148,7 +148,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
-            raise Corrupt("cold storage", name, "it is no name of a snapshot")
+            raise Corrupt("cold storage", name, "invalid name for a snapshot")
         return cls(database_id, _bookmark(parts[0], name), _time(parts[1], name))
 
 
@@ -161,7 +161,9 @@ class ChunkName(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if _RUN.fullmatch(self.run) is None or len(self.digest) != CHUNK_DIGEST_BYTES:
-            raise ParameterError(f"a chunk of run {self.run[:40]!r} with {len(self.digest)} bytes of digest")
+            raise ParameterError(
+                f"invalid chunk name (run {self.run[:40]!r}, digest of {len(self.digest)} bytes)"
+            )
 
     def __str__(self) -> str:
         return f"{chunk_folder(self.database_id)}/{self.run}/{self.digest.hex()}"
@@ -170,7 +172,7 @@ class ChunkName(msgspec.Struct, frozen=True):
 def _split(name: str) -> tuple[str, str, str]:
     parts = name.split("/")
     if len(parts) != 4 or parts[0] != DATABASES or not is_id(parts[1]):
-        raise Corrupt("cold storage", name, "it is no name of an object of a database")
+        raise Corrupt("cold storage", name, "invalid name for a database object")
     return parts[1], parts[2], parts[3]
 
 
@@ -178,10 +180,10 @@ def _bookmark(text: str, name: str) -> Bookmark:
     try:
         return Bookmark.parse(text)
     except BookmarkError as error:
-        raise Corrupt("cold storage", name, str(error)) from error
+        raise Corrupt("cold storage", name, error.summary) from error
 
 
 def _time(text: str, name: str) -> int:
     if _TIME.fullmatch(text) is None:
-        raise Corrupt("cold storage", name, f"{text[:40]!r} is no time")
+        raise Corrupt("cold storage", name, f"invalid timestamp {text[:40]!r} in the object name")
     return int(text, 16)

@@ -150,7 +150,9 @@ class ObjectStore:
         probes = self.list(_CLOCK)
         now = next((one.modified for one in probes if one.name == name), None)
         if now is None:
-            raise Unreachable(f"cold storage {self._address}", f"it does not list {name}, which it has taken")
+            raise Unreachable(
+                f"cold storage {self._address}", f"object {name} was written but is missing from the listing"
+            )
         for one in probes:
             if one.name == name or one.modified < now - COLD_LEFTOVER_SECONDS:
                 self.delete(one.name)
@@ -176,7 +178,8 @@ def translated(address: str, error: Exception) -> Error:
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
     if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _REFUSED:
         return NotAllowed(
-            f"access to cold storage {address} ({text})", "Check its credentials and permissions."
+            f"access to cold storage {address} ({text})",
+            "Check the credentials and permissions for cold storage.",
         )
     if number in _FULL:
         return StorageFull(f"cold storage {address}", text)
@@ -232,10 +235,12 @@ class Calls:
         """What `call` returns or raises; raises `Unreachable` if that takes longer than `seconds`."""
         with self._lock:
             if self._hanging >= self._bound:
-                raise Unreachable(self._what, f"{self._hanging} calls hang already")
+                raise Unreachable(
+                    self._what, f"{self._hanging} earlier requests timed out and have still not returned"
+                )
         running = Running(call, self._ended)
         if not running.done.wait(seconds) and self._left(running):
-            raise Unreachable(self._what, f"no answer within {seconds:g} s")
+            raise Unreachable(self._what, f"no response within {seconds:g} s")
         return running.result()
 
     def _left(self, running: Running[T]) -> bool:

@@ -45,7 +45,7 @@ class Past:
     def file(self, archive: Archive, goal: Bookmark) -> Path:
         """The file of the archive's database at `goal`, built if need be; raises what `restore` raises."""
         if goal.history != origin(archive.database_id).history:
-            raise BookmarkError(str(goal), "is of another database")
+            raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._directory / f"{archive.database_id}.{goal}{_SUFFIX}"
         if not self._use(path):
             try:
@@ -137,7 +137,7 @@ def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
     try:
         restore(archive, goal, RealFiles(), restored)
     except Corrupt as error:
-        return Verified(str(goal), 0, "", (f"cold storage is damaged at {error.where}: {error.reason}",))
+        return Verified(str(goal), 0, "", (error.summary,))
     found = _compared(goal, live, restored)
     if found.problems:
         with closing(Engine.past(live)) as engine:
@@ -155,13 +155,15 @@ def _compared(goal: Bookmark, live: Path, restored: Path) -> Verified:
         if mine != other:
             different.append(number)
     sizes = live.stat().st_size, restored.stat().st_size
-    problems = [f"page {one} is not what cold storage gives" for one in different[:5]]
+    problems = [f"page {one} differs from the copy restored from cold storage" for one in different[:5]]
     if len(different) > len(problems):
-        problems.append(f"and {len(different) - len(problems)} more pages")
+        problems.append(f"{len(different) - len(problems)} more pages differ")
     if sizes[0] != sizes[1]:
-        problems.append(f"the database has {sizes[0]} bytes, cold storage gives {sizes[1]}")
+        problems.append(f"the database has {sizes[0]} bytes, but the restored copy has {sizes[1]}")
     with closing(Engine.past(restored)) as engine:
-        problems += [f"cold storage gives a database in which {one}" for one in engine.integrity_check()]
+        problems += [
+            f"the restored copy fails the integrity check: {one}" for one in engine.integrity_check()
+        ]
     return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
 
 

@@ -122,7 +122,9 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
         return Rebuilt(str(newest.bookmark), newest.time_us, _epochs(archive, held), epoch)
     if listed:
         raise Corrupt(
-            "cold storage", names.folder(archive.database_id), "it has a log, and no snapshot before it"
+            "cold storage",
+            names.folder(archive.database_id),
+            "log segments exist, but the snapshot that they start from is missing",
         )
     return Rebuilt(str(origin(archive.database_id)), 0, (), epoch)
 

@@ -50,13 +50,13 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
         except (BookmarkError, Corrupt) as error:
             if not damaged:
                 raise
-            raise Corrupt("cold storage", f"the way to {goal}", "; ".join(damaged.values())) from error
+            raise Corrupt("cold storage", f"history up to {goal}", "; ".join(damaged.values())) from error
         try:
             return write(archive, plan, files, path)
         except Corrupt as error:
             if error.where in damaged:
                 raise
-            damaged[error.where] = str(error)
+            damaged[error.where] = error.summary
 
 
 def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
@@ -96,7 +96,11 @@ class _Writing:
             self._write_tail(tail)
         state = self._plan.manifest.state
         if self._pages != state.database_pages:
-            raise Corrupt("cold storage", str(state.name), f"{self._pages} pages, not {state.database_pages}")
+            raise Corrupt(
+                "cold storage",
+                str(state.name),
+                f"snapshot has {self._pages} pages, expected {state.database_pages}",
+            )
         self._place = state.bookmark
         for where, pieces in self._read(self._plan.chain.steps):
             for encoded in pieces:
@@ -119,7 +123,7 @@ class _Writing:
             for encoded in pieces:
                 self._write_piece(encoded, where)
         if self._place.digest != tail.last.digest:
-            raise Corrupt("cold storage", tail.segments[-1], f"it does not lead to {tail.last}")
+            raise Corrupt("cold storage", tail.segments[-1], f"log segment does not end at {tail.last}")
 
     def _read(self, steps: Iterable[Step]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
@@ -138,7 +142,7 @@ class _Writing:
         except Corrupt as error:
             raise Corrupt("cold storage", where, error.reason) from error
         if pages.numbers and header.page_size != PAGE_SIZE:
-            raise Corrupt("cold storage", where, f"the piece at {piece.place} has pages of another size")
+            raise Corrupt("cold storage", where, f"log entry {piece.place} has an unexpected page size")
         for number, contents in runs(pages):
             self._files.pwrite(self._descriptor, contents, (number - 1) * PAGE_SIZE)
         if header.last and header.database_pages:
@@ -158,11 +162,17 @@ class _Writing:
         """The last entry is there whole, and what was written begins as a database does."""
         goal = self._plan.goal
         if self._place.digest != goal.digest:
-            raise Corrupt("cold storage", str(goal), f"its objects lead to {self._place}")
+            raise Corrupt(
+                "cold storage", str(goal), f"the restore reached a different log entry, {self._place}"
+            )
         head = self._files.pread(self._descriptor, len(_MAGIC), 0)
         size = self._files.size(self._descriptor)
         if head != _MAGIC or size != self._pages * PAGE_SIZE:
-            raise Corrupt("cold storage", str(goal), f"a file of {size} bytes that begins with {head!r}")
+            raise Corrupt(
+                "cold storage",
+                str(goal),
+                f"the restored file is not a valid SQLite database ({size} bytes, header {head!r})",
+            )
 
 
 def _steps(tail: Tail) -> Iterator[Step]:

@@ -58,7 +58,9 @@ class Retention:
     ) -> None:
         if seconds < COLD_GRACE_SECONDS:
             least = COLD_GRACE_SECONDS / 3600
-            raise ParameterError(f"a retention of {seconds / 3600:g} hours is shorter than {least:g}")
+            raise ParameterError(
+                f"a retention of {seconds / 3600:g} hours is shorter than the minimum of {least:g} hours"
+            )
         self._archive, self._clock, self._seconds = archive, clock, seconds
         self._store = archive.store
         self.checked = checked
@@ -72,8 +74,8 @@ class Retention:
         apart = now - self._clock()
         if abs(apart) > COLD_CLOCK_SECONDS:
             return Swept(
-                problem=f"the clock of cold storage {self._store.address} is {apart:+.0f} s from ours: nothing is "
-                "removed until they agree"
+                problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
+                f"{apart:+.0f} s. Expired history is not deleted until the clocks agree"
             )
         settled_at = settled(self._store, now)
         if settled_at is None:
@@ -86,7 +88,7 @@ class Retention:
                 check_snapshot(self._archive, base)
                 self.checked = base.state.name
         except Corrupt as error:
-            return Swept(problem=str(error), damaged=(error.where,))
+            return Swept(problem=error.summary, damaged=(error.where,))
         if held is not None and held.problems:
             return Swept(problem="; ".join(held.problems))
         return self._remove(base, now)
@@ -120,7 +122,7 @@ class Retention:
         try:
             needed = needed_objects(self._store, self._archive.database_id, now)
         except Corrupt as error:
-            return Swept(below, kept_from=kept_from, problem=str(error), damaged=(error.where,))
+            return Swept(below, kept_from=kept_from, problem=error.summary, damaged=(error.where,))
         if needed is None:
             return Swept(below, kept_from=kept_from)
         segments = self._remove_all(self._old_segments(base, horizon), needed)

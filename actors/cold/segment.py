@@ -73,9 +73,9 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
     def validate(self, where: str) -> None:
         """Raises `Corrupt` unless all of it fits together, as it does in what `cut` writes."""
         if not self.entries or not self.blocks or not is_id(self.database_id) or not _follows(self):
-            raise Corrupt("cold storage", where, "its contents are not one stretch of a log")
+            raise Corrupt("cold storage", where, "segment index is not a contiguous range of log entries")
         if not _fits(self):
-            raise Corrupt("cold storage", where, "its contents point outside of it")
+            raise Corrupt("cold storage", where, "segment index has invalid offsets or sizes")
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -112,10 +112,10 @@ def cut(database_id: str, after: Bookmark, pieces: Sequence[bytes]) -> Segment:
 def decode(data: bytes, where: str) -> tuple[Contents, list[bytes]]:
     """Contents and pieces of a whole segment, all of it verified; raises `Corrupt` for any damage."""
     if check(memoryview(data)[:-TRAILER_BYTES]) != data[-TRAILER_BYTES:]:
-        raise Corrupt("cold storage", where, "it does not have its checksum")
+        raise Corrupt("cold storage", where, "checksum mismatch")
     contents, first = decode_contents(data, where)
     if first + contents.blocks[-1].offset + contents.blocks[-1].size + TRAILER_BYTES != len(data):
-        raise Corrupt("cold storage", where, f"{len(data)} bytes, its contents tell of others")
+        raise Corrupt("cold storage", where, f"segment size ({len(data)} bytes) does not match its index")
     frames = [data[first + one.offset : first + one.offset + one.size] for one in contents.blocks]
     return contents, list(pieces_of(contents, 0, len(contents.entries), frames, where))
 
@@ -142,7 +142,7 @@ def pieces_of(
             block = contents.blocks[entry.block]
             frame, opened = frames[entry.block - base], entry.block
             if check(frame) != block.check:
-                raise Corrupt("cold storage", where, f"block {entry.block} does not have its checksum")
+                raise Corrupt("cold storage", where, f"checksum mismatch in block {entry.block}")
             raw = unpack(frame, block.raw, where)
         encoded = raw[entry.offset : entry.offset + entry.size]
         _check_piece(place, encoded, entry, where)
@@ -173,13 +173,13 @@ def _entry(previous: Bookmark, encoded: bytes, block: int, offset: int) -> Entry
 
 
 def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -> None:
-    check_version(encoded, f"A log entry in cold storage at {where}")
+    check_version(encoded, f"a log entry in cold storage object {where}")
     try:
         found = _entry(previous, encoded, entry.block, entry.offset)
     except Corrupt as error:
-        raise Corrupt("cold storage", where, str(error)) from error
+        raise Corrupt("cold storage", where, error.summary) from error
     if found != entry:
-        raise Corrupt("cold storage", where, f"the piece at {entry.place} is another one")
+        raise Corrupt("cold storage", where, f"log entry {entry.place} does not match the segment index")
 
 
 def _follows(contents: Contents) -> bool:

@@ -46,7 +46,9 @@ class SegmentReader:
         contents = known.contents
         first, end = contents.index(after), contents.index(last)
         if first is None or end is None or first > end:
-            raise Corrupt("cold storage", str(name), f"it does not lead from {after} to {last}")
+            raise Corrupt(
+                "cold storage", str(name), f"segment does not contain the log from {after} to {last}"
+            )
         if first == end:
             return
         blocks = contents.blocks[contents.entries[first].block : contents.entries[end - 1].block + 1]
@@ -75,7 +77,7 @@ class SegmentReader:
     def _read(self, name: SegmentName) -> _Known:
         head = self._store.read(str(name), 0, _HEAD_BYTES)
         if head is None:
-            raise Corrupt("cold storage", str(name), "there is no such object")
+            raise Corrupt("cold storage", str(name), "object is missing")
         size = sealed_bytes(MAGIC, head, str(name))
         if size > len(head) >= _HEAD_BYTES:
             head += fetch(self._store, str(name), len(head), size - len(head))
@@ -86,4 +88,6 @@ class SegmentReader:
 
 def _check_name(contents: Contents, name: SegmentName) -> None:
     if contents.name != name:
-        raise Corrupt("cold storage", str(name), f"it holds what belongs to {contents.name}")
+        raise Corrupt(
+            "cold storage", str(name), f"object has the contents of another segment, {contents.name}"
+        )

@@ -2,7 +2,7 @@
 
 A chunk is named by the digest of its pages and by the run that wrote it. A run takes over the chunks of the newest
 manifest whose pages did not change, and writes the others under names of its own; so nothing that it writes or refers
-to can be what retention is about to delete (docs/formats.md, Cold storage).
+to can be what retention is about to delete (docs/internals/formats.md).
 """
 
 from __future__ import annotations
@@ -83,14 +83,18 @@ def write_snapshot(
     chunks: list[ChunkRef] = []
     for first in range(1, state.database_pages + 1, CHUNK_PAGES):
         if run.clock() > end:
-            raise Unreachable(f"cold storage {store.address}", f"a snapshot took over {COLD_RUN_SECONDS:g} s")
+            raise Unreachable(
+                f"cold storage {store.address}", f"the snapshot timed out after {COLD_RUN_SECONDS:g} s"
+            )
         pages = _read(source, first, min(CHUNK_PAGES, state.database_pages + 1 - first))
         digest = blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest()
         if digest not in known:
             known[digest] = _write_chunk(store, ChunkName(state.database_id, run.nonce, digest), pages)
         chunks.append(known[digest])
     if run.clock() > end:
-        raise Unreachable(f"cold storage {store.address}", f"a snapshot took over {COLD_RUN_SECONDS:g} s")
+        raise Unreachable(
+            f"cold storage {store.address}", f"the snapshot timed out after {COLD_RUN_SECONDS:g} s"
+        )
     return write_manifest(store, Manifest(state, tuple(chunks)))
 
 
@@ -98,15 +102,19 @@ def read_chunk(store: Store, ref: ChunkRef) -> bytes:
     """A chunk's pages; raises `Corrupt` if it is gone or damaged."""
     where = str(ref.name)
     if not _HEAD.size < ref.size <= COLD_OBJECT_BYTES or ref.pages * PAGE_SIZE > COLD_OBJECT_BYTES:
-        raise Corrupt("cold storage", where, f"a chunk of {ref.size} bytes with {ref.pages} pages")
+        raise Corrupt(
+            "cold storage",
+            where,
+            f"manifest gives an invalid chunk size ({ref.size} bytes, {ref.pages} pages)",
+        )
     data = fetch(store, where, 0, ref.size)
     magic, version, raw, found = _HEAD.unpack_from(data)
     frame = data[_HEAD.size :]
     if magic != _MAGIC or version != _VERSION or raw != ref.pages * PAGE_SIZE or found != check(frame):
-        raise Corrupt("cold storage", where, "it is not the chunk that the manifest names")
+        raise Corrupt("cold storage", where, "invalid chunk header or checksum mismatch")
     pages = unpack(frame, raw, where)
     if blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest() != ref.digest:
-        raise Corrupt("cold storage", where, "its pages do not have their digest")
+        raise Corrupt("cold storage", where, "checksum mismatch in the chunk's pages")
     return pages
 
 
@@ -121,7 +129,9 @@ def numbered(manifest: Manifest) -> Iterator[tuple[int, ChunkRef]]:
 def _read(source: PageSource, first: int, count: int) -> bytes:
     pages = source.read(first, count)
     if len(pages) != count * PAGE_SIZE:
-        raise Corrupt("a source of pages", f"page {first}", f"{len(pages)} bytes where {count} pages must be")
+        raise Corrupt(
+            "the source of a snapshot", f"page {first}", f"read {len(pages)} bytes, expected {count} pages"
+        )
     return pages
 
 
@@ -150,7 +160,9 @@ class FilePages:
         size = os.fstat(self._descriptor).st_size
         if size != state.database_pages * PAGE_SIZE:
             os.close(self._descriptor)
-            raise Corrupt("a database file", str(path), f"{size} bytes, not {state.database_pages} pages")
+            raise Corrupt(
+                "a database file", str(path), f"file has {size} bytes, expected {state.database_pages} pages"
+            )
 
     @property
     def state(self) -> State:

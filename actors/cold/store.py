@@ -62,9 +62,13 @@ def fetch(store: Store, name: str, first: int, size: int) -> bytes:
     """`read` of what must be there, whole; raises `Corrupt` if it is not."""
     data = store.read(name, first, size)
     if data is None:
-        raise Corrupt("cold storage", name, "there is no such object")
+        raise Corrupt("cold storage", name, "object is missing")
     if len(data) != size:
-        raise Corrupt("cold storage", name, f"{len(data)} bytes at {first} where {size} must be")
+        raise Corrupt(
+            "cold storage",
+            name,
+            f"object is truncated: read {len(data)} bytes at offset {first}, expected {size}",
+        )
     return data
 
 
@@ -72,7 +76,7 @@ def fetch_small(store: Store, name: str) -> bytes:
     """A whole object, which must be there; raises `Corrupt` if it is absurdly large."""
     data = store.read(name, 0, COLD_OBJECT_BYTES + 1)
     if data is None:
-        raise Corrupt("cold storage", name, "there is no such object")
+        raise Corrupt("cold storage", name, "object is missing")
     if len(data) > COLD_OBJECT_BYTES:
-        raise Corrupt("cold storage", name, f"more than {COLD_OBJECT_BYTES} bytes")
+        raise Corrupt("cold storage", name, f"object is larger than the maximum of {COLD_OBJECT_BYTES} bytes")
     return data

@@ -37,8 +37,9 @@ def find(archive: Archive, time_us: int, now_us: int) -> Moment:
     found = _find(archive, time_us)
     if newest.time_us > now_us and found == _find(archive, now_us):
         raise ParameterError(
-            f"the entries behind {found.bookmark} bear a time that is still to come, for a clock was wrong, so nobody "
-            f"knows which of them were there at {_text(time_us)}: give a bookmark"
+            f"the state at {_text(time_us)} cannot be determined, because a wrong clock gave the log "
+            f"entries after {found.bookmark} timestamps in the future",
+            "Use a bookmark instead of a timestamp.",
         )
     return found
 
@@ -50,9 +51,7 @@ def _find(archive: Archive, time_us: int) -> Moment:
         if chain and (found := _within(archive, name, chain, time_us)):
             return found
     oldest = span(archive).oldest
-    raise ParameterError(
-        f"{_text(time_us)} is before the oldest state that is kept, of {_text(oldest.time_us)}"
-    )
+    raise ParameterError(f"{_text(time_us)} is before the earliest restore point ({_text(oldest.time_us)})")
 
 
 def span(archive: Archive) -> Span:
@@ -69,7 +68,7 @@ def span(archive: Archive) -> Span:
 def _held(archive: Archive) -> Held:
     held = archive.held()
     if held is None:
-        raise Corrupt("cold storage", archive.database_id, "it has no archive of this database")
+        raise Corrupt("cold storage", archive.database_id, "no snapshot of this database was found")
     return held
 
 

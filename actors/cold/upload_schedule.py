@@ -149,8 +149,13 @@ class Uploading:
         """Why no more may be written: so much waits. None if it may."""
         if self.waiting_bytes <= self._waiting_limit:
             return None
-        reason = self._problem or "it is slower than the writers"
-        return Overloaded(f"bytes for cold storage ({reason})", self._waiting_limit)
+        reason = self._problem or "uploads are slower than the writes"
+        return Overloaded(
+            f"writes are paused because more than {self._waiting_limit:,} bytes are waiting for upload to "
+            f"cold storage: {reason}",
+            self._waiting_limit,
+            "Try again when uploads have caught up. See `raylite status`.",
+        )
 
     def state(self, now: float) -> UploadState:
         """How uploads stand."""

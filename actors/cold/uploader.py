@@ -96,10 +96,11 @@ class Uploader:
         if self.foreign is None:
             return state
         problem = (
-            f"cold storage holds entry {self.foreign}, but this log never had it. Either a clone of this system uses "
-            "the same cold storage, or disks were restored from a snapshot, which is data loss. Uploads and retention "
-            "are stopped. A clone needs its own cold storage. On the original, stop any clone and run "
-            "`raylite resolve NAME --take-cold-storage`"
+            f"cold storage holds log entry {self.foreign}, which is not in this database's history. "
+            "Either a clone of this system uses the same cold storage, or disks were restored from a "
+            "snapshot and lost data. Uploads and the deletion of expired history are stopped. If this "
+            "system is a clone, give it its own cold storage. If it is the original, stop any clone "
+            "and run `raylite resolve NAME --take-cold-storage`"
         )
         return msgspec.structs.replace(state, problem=problem)
 
@@ -138,8 +139,9 @@ class Uploader:
         while not self.core.covers(place):
             left = end - self._ground.now()
             if left <= 0 or self.foreign is not None:
-                problem = self.state().problem or "uploads are not done yet"
-                raise Unreachable(f"cold storage {self._archive.store.address}", problem)
+                problem = self.state().problem or "the latest writes have not been uploaded yet"
+                advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
+                raise Unreachable(f"cold storage {self._archive.store.address}", problem, advice)
             self.core.hurry(place)
             self._wake.set()
             self._moved.clear()
@@ -150,7 +152,7 @@ class Uploader:
         todo = self.core.begin(self._ground.now())
         if todo is None:
             return
-        problem = "an attempt was cut short"
+        problem = "an upload to cold storage was interrupted"
         try:
             problem = await self._attempt(todo)
         finally:
@@ -170,7 +172,7 @@ class Uploader:
                     return ""
             await self._cut(todo)
         except Error as error:
-            return str(error)
+            return f"uploads to cold storage are failing: {error.summary}"
         return ""
 
     def _has_others(self, end: Bookmark) -> bool:

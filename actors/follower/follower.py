@@ -1,7 +1,7 @@
 """A durability follower: one journal for many databases, one sync for all that came in a turn of its event loop.
 
 It opens its journal, answers relay messages from the logs in it, and says whose primary is missed. The rules are
-`FollowerLog`'s (docs/architecture.md, Followers). Whatever a request changes is written at once; the journal is synced
+`FollowerLog`'s (docs/internals/architecture.md). Whatever a request changes is written at once; the journal is synced
 once for all that came in one turn, and then the replies leave.
 """
 
@@ -59,6 +59,7 @@ from raylite.policies.system import Settings
 Crash = Callable[[BaseException], None]
 """Ends this process: only its next start can tell what the disk holds."""
 _ANSWERS = (core.Reply, core.Load, core.Search)
+_FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
 _RECORDS = 4
 """A request makes at most so many records beside its pieces."""
 
@@ -161,7 +162,7 @@ class StoredLogs:
             self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Trim))
             if log is None and not self.journal.has_room:
                 return to_failure(
-                    self.full or StorageFull("its disk", "there is no room for another segment")
+                    self.full or StorageFull("the follower's disk", "no space for another journal segment")
                 )
             if log is None or (isinstance(payload, m.Join) and log.joins_anew(payload)):
                 self._answer(reply, self._join(payload.database))
@@ -381,11 +382,11 @@ class Follower(Service):
     ) -> Payload | Awaitable[Payload | None] | None:
         """Relay messages, in order; raises `Unreachable` until its journal is open, `StorageFull` if that is why."""
         if self._logs is None:
-            raise self._unopened or Unreachable(self.name, "its journal is not open yet")
+            raise self._unopened or Unreachable(self.name, "the follower has not opened its journal yet")
         if isinstance(payload, m.Check):
             return self._logs.check(payload)
         if not isinstance(payload, m.ToFollower):
-            raise Unreachable(self.name, f"a follower does not answer {type(payload).__name__}")
+            raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
             case m.Drop():
                 return self._without_copies(payload.database, self._logs.receive(payload))
@@ -398,7 +399,7 @@ class Follower(Service):
         """Forgets only what this node could read from cold storage again; raises what looking there does."""
         if boottime() >= self._look_at:
             if self._looks:  # it hangs, maybe, and every look takes a thread that reads need
-                raise Unreachable(self.name, "it is still looking whether it sees cold storage")
+                raise Unreachable(self.name, "the follower is still checking its access to cold storage")
             self._looks = True
             try:
                 await self._look(payload.database)
@@ -412,7 +413,7 @@ class Follower(Service):
         try:
             await asyncio.to_thread(open_archive, settings.cold, settings.system_id, database)
         except Error as error:
-            self._unseen = str(error)
+            self._unseen = error.summary
             raise
         self._unseen, self._look_at = "", boottime() + limits.COLD_TRIM_SECONDS
 
@@ -468,12 +469,13 @@ class Follower(Service):
     def _room_problems(self) -> list[str]:
         full = self._logs.full if self._logs else self._unopened
         if full is not None:
-            return [str(full)]
+            return [_journal_problem(full)]
         if self._logs is None or self._logs.has_room:
             return []
         return [
-            f"the disk of {self._directory} has no room for the journal's next {limits.SEGMENT_BYTES >> 20} MiB: "
-            "writes are refused if it is so with two more followers; free space, it goes on by itself"
+            f"the disk of {self._directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
+            "the journal. A database rejects writes when fewer than a quorum of its followers have space. "
+            f"{_FREE_SPACE}"
         ]
 
     async def _miss_primaries(self, logs: StoredLogs) -> None:
@@ -528,11 +530,20 @@ class Follower(Service):
     async def status(self) -> ActorStatus:
         """How this follower is."""
         lost = self._logs.damaged if self._logs else []
-        damaged = [f"its log of database {database} was damaged and is given up" for database in lost]
-        unseen = [f"nothing is trimmed here: {self._unseen}"] if self._unseen else []
+        damaged = [
+            f"the follower discarded its corrupt log of database {database}. The log is rebuilt "
+            "automatically from the other followers"
+            for database in lost
+        ]
+        unseen = (
+            [f"the follower cannot compact its journal without cold storage: {self._unseen}"]
+            if self._unseen
+            else []
+        )
         conflicts = [
-            f"data loss: this former member holds confirmed entries up to {mark} that database {database} lacks. "
-            "Run `raylite resolve NAME` to save that state as a file"
+            f"data loss: this former follower of database {database} holds committed log entries up to "
+            f"{mark} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
+            "SQLite file"
             for database, mark in (self._logs.conflicts.items() if self._logs else ())
         ]
         problems = (*conflicts, *damaged, *unseen, *self._room_problems())
@@ -548,6 +559,14 @@ class Follower(Service):
             syncs=self._logs.journal.syncs if self._logs else 0,
             sync_seconds=self._logs.journal.sync_seconds if self._logs else 0.0,
         )
+
+
+def _journal_problem(error: Error) -> str:
+    """Return the status problem for an error that keeps a journal from being opened or written."""
+    if isinstance(error, StorageFull):
+        return f"the journal's disk is full: {error.summary}. {_FREE_SPACE}"
+    advice = "Restart the follower with an empty directory." if isinstance(error, Corrupt) else error.advice
+    return f"the journal cannot be opened: {error.summary}. {advice}"
 
 
 async def _answered(answer: Payload | Later[Payload]) -> Payload:

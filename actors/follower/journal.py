@@ -144,7 +144,7 @@ class Journal:
             raise StorageFailed(str(self._directory), self._broken)
         kept = self._current.capacity // KEPT_SHARE if size > SMALL_BYTES and not trims else 0
         if size and not self._current.fits(size + kept):
-            with self._or_broken("a write failed"):
+            with self._or_broken("journal write failed"):
                 self._rotate(size)
 
     def write(self, records: Sequence[Record]) -> list[Location]:
@@ -157,7 +157,7 @@ class Journal:
         try:
             return self._current.append(parts) if parts else []
         except OSError as error:
-            raise self._failed("a write failed", error) from error
+            raise self._failed("journal write failed", error) from error
 
     def sync(self) -> None:
         """All that was written is durable on return. Raises `StorageFailed`, for good."""
@@ -167,13 +167,13 @@ class Journal:
         try:
             self._current.sync()
         except OSError as error:
-            raise self._failed("a sync failed", error) from error
+            raise self._failed("journal fsync failed", error) from error
         self.syncs += 1
         self.sync_seconds += boottime() - began
 
     def mark(self) -> None:
         """All that was written, but confirmed marks, is durable, and from now on damage to it is no torn tail."""
-        with self._or_broken("a mark failed"):
+        with self._or_broken("journal write or fsync failed"):
             if self.unsynced:
                 self._current.sync()  # a mark tells of what is synced before it, and has room for one only
             if self.unmarked:
@@ -186,7 +186,7 @@ class Journal:
         `has_room` tells whether it worked; if not, this tries again at each call.
         """
         if not self._prepared and (self._nearly_full or not self.has_room):
-            with self._or_broken("preallocation failed"):
+            with self._or_broken("journal preallocation failed"):
                 self._prepared = segments.prepare(self._files, self._directory, self._segment_bytes)
             self.has_room = self._prepared
 
@@ -218,7 +218,7 @@ class Journal:
                 self._found = part, self._search(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
-                    "a journal", f"segments {part.first} to {part.last}", "a file is gone"
+                    "a journal", f"segments {part.first} to {part.last}", "a segment file is missing"
                 ) from error
         log = self._found[1]
         chosen = log.read(after, limit)
@@ -241,7 +241,11 @@ class Journal:
                     )
         end = state.held.index.find(part.end)
         if end is None:
-            raise Corrupt("a follower's log", f"database {database}", f"{part.end} is not in its segments")
+            raise Corrupt(
+                "a follower's log",
+                f"database {database}",
+                f"log entry {part.end} is missing from the journal",
+            )
         state.held.index.cut(end)
         return state.held
 
@@ -253,7 +257,7 @@ class Journal:
         old = range(self.oldest, checkpoint.first)
         if not old:
             return
-        with self._or_broken("segments could not be removed"):
+        with self._or_broken("journal compaction failed"):
             log_checkpoint.write(self._files, self._directory, checkpoint)
             paths = [segments.path_of(self._directory, number) for number in old if number in self._salts]
             log_checkpoint.remove_before(self._files, self._directory, paths)
@@ -290,10 +294,10 @@ class Journal:
         data = memoryview(self._files.pread(descriptor, location.size, location.offset))
         head = decode_head(data, 0, location.offset, self._salts[location.segment])
         if head is None or head.kind != Kind.PIECE or head.end - head.start != len(data):
-            raise _damaged(location, "there is no such record")
+            raise _damaged(location, "invalid record header")
         payload = data[head.payload - head.start :]
         if zlib.crc32(payload) != head.checksum:
-            raise _damaged(location, "the checksum does not fit")
+            raise _damaged(location, "checksum mismatch")
         return bytes(payload[PLACE_BYTES:])
 
     @contextmanager
@@ -301,11 +305,11 @@ class Journal:
         try:
             descriptor = self._files.open(segments.path_of(self._directory, segment))
         except FileNotFoundError as error:
-            raise Corrupt("a journal", f"segment {segment}", "the file is gone") from error
+            raise Corrupt("a journal", f"segment {segment}", "segment file is missing") from error
         try:
             yield descriptor
         except OSError as error:
-            raise Corrupt("a journal", f"segment {segment}", str(error)) from error
+            raise Corrupt("a journal", f"segment {segment}", f"read failed: {error}") from error
         finally:
             self._files.close(descriptor)
 

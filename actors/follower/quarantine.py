@@ -40,8 +40,8 @@ def keep(files: Files, directory: Path) -> None:
                 files.link(path, folder / name)
         evicted = _evict(files, folder)
     files.sync_directory(folder)
-    omitted = f", except the oldest {evicted}, which exceed its limit" if evicted else ""
-    log.note(log.Event("problem", f"The journal is damaged. Its files are kept in {folder}{omitted}."))
+    omitted = f" The oldest {evicted} were not kept, because the quarantine is full." if evicted else ""
+    log.note(log.Event("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}"))
 
 
 def _evict(files: Files, folder: Path) -> int:

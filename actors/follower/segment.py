@@ -8,8 +8,8 @@ follower of which system it was made.
 A segment's header stands in its first two blocks, the same twice. It is durable before the file gets its name, and all
 of the segment before is synced by then, up to the end that the header gives; what lies beyond that end is dead. So only
 the newest segment can have a torn tail, and no file is ever written over: nothing stale can follow an end. Layout of
-the header, big-endian (docs/formats.md): magic, version, salt, number, previous number, its end, how many databases it
-has, up to where this one was synced when it got its name, how many databases it had then, checksum.
+the header, big-endian (docs/internals/formats.md): magic, version, salt, number, previous number, its end, how many
+databases it has, up to where this one was synced when it got its name, how many databases it had then, checksum.
 
 A record is one change of one database. Layout, big-endian: magic and the segment's salt; version, kind, length of the
 database id; payload length and checksum; how many databases the segment has had so far, this one included; up to which
@@ -143,7 +143,7 @@ def take_apart(record: Record) -> Parts:
     """The record as bytes; the piece's own are not copied."""
     database = record.database.encode()
     if len(database) > ID_BYTES:
-        raise ValueError(f"a database id of {len(database)} bytes")
+        raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
     match record.change:
         case StorePiece(piece, encoded):
             return Parts(Kind.PIECE, database, piece.place.pack(), encoded)
@@ -168,9 +168,9 @@ def take_apart(record: Record) -> Parts:
 def check_readable(kind: int, payload: memoryview) -> None:
     """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a piece version that is unknown."""
     if kind not in _KINDS:
-        raise unknown_format("A journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
+        raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
     if kind == Kind.PIECE:
-        check_version(payload[PLACE_BYTES:], "A log entry in a journal")
+        check_version(payload[PLACE_BYTES:], "a log entry in a journal")
 
 
 def decode_change(kind: int, payload: memoryview) -> Change:
@@ -194,9 +194,9 @@ def decode_change(kind: int, payload: memoryview) -> Change:
             case Kind.DROPPED if not payload:
                 return StoreDropped()
             case Kind.GAVE_UP | Kind.DROPPED:
-                raise ValueError(f"{len(payload)} bytes where none are written")
+                raise ValueError(f"payload has {len(payload)} bytes, expected none")
             case _:
-                raise Corrupt("a journal", f"a record of kind {kind}", "this version does not know that kind")
+                raise Corrupt("a journal", f"a record of kind {kind}", "unknown record kind")
     except (struct.error, ValueError, RecursionError) as error:  # also text that is no UTF-8
         raise Corrupt("a journal", f"a record of kind {kind}", str(error)) from error
 
@@ -204,13 +204,17 @@ def decode_change(kind: int, payload: memoryview) -> Change:
 def decode_place(payload: memoryview) -> Bookmark:
     """The bookmark at the beginning of a payload; raises `Corrupt` if that is shorter."""
     if len(payload) < PLACE_BYTES:
-        raise Corrupt("a journal", "a record's place", f"{len(payload)} bytes where it has {PLACE_BYTES}")
+        raise Corrupt(
+            "a journal",
+            "a record's bookmark",
+            f"record is truncated: {len(payload)} bytes, expected {PLACE_BYTES}",
+        )
     return Bookmark.unpack(payload[:PLACE_BYTES])
 
 
 def _only_place(payload: memoryview) -> Bookmark:
     if len(payload) != PLACE_BYTES:
-        raise ValueError(f"{len(payload)} bytes where a place has {PLACE_BYTES}")
+        raise ValueError(f"bookmark has {len(payload)} bytes, expected {PLACE_BYTES}")
     return decode_place(payload)
 
 
@@ -261,7 +265,7 @@ def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head 
     (own,) = _CHECKSUM.unpack_from(data, index + _FIXED.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
-    check_stored("A journal record", version, VERSION)
+    check_stored("a journal record", version, VERSION)
     payload = offset + HEAD_BYTES + id_size
     try:
         name = str(database, "utf-8")
@@ -302,7 +306,9 @@ def _claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
     try:
         lock = files.lock(directory / LOCK, seconds)
     except BlockingIOError as error:
-        raise Unreachable(str(directory), f"another process has held its lock for {seconds} s") from error
+        raise Unreachable(
+            str(directory), f"the directory is locked by another process (waited {seconds:g} s)"
+        ) from error
     with ExitStack() as undo:
         undo.callback(files.close, lock)
         _settle(files, directory, owner)
@@ -318,7 +324,7 @@ def _settle(files: Files, directory: Path, owner: Owner) -> None:
         if found != owner:
             raise ForeignDirectory(str(directory), str(found), str(owner))
     elif any(name.endswith(SEGMENT_SUFFIX) for name in names):
-        raise Corrupt("a journal's directory", str(directory), f"it has segments but no `{OWNER}`")
+        raise Corrupt("a journal directory", str(directory), f"the `{OWNER}` file is missing")
     else:
         _write(files, directory, owner)
 
@@ -340,7 +346,9 @@ def _read(files: Files, directory: Path) -> Owner:
     try:
         return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=Owner)
     except (ValueError, RecursionError) as error:  # also text that is no UTF-8
-        raise Corrupt("a journal's directory", str(directory / OWNER), str(error)) from error
+        raise Corrupt(
+            "a journal directory", str(directory / OWNER), f"file cannot be decoded: {error}"
+        ) from error
     finally:
         files.close(descriptor)
 
@@ -392,7 +400,7 @@ def _decode_copy(block: bytes) -> Header | None:
     if checksum != zlib.crc32(block[: _HEADER.size]):
         return None
     _, version, salt, number, previous, end, databases, synced, own = _HEADER.unpack_from(block)
-    check_stored(f"Journal segment {number}", version, _HEADER_VERSION)
+    check_stored(f"journal segment {number}", version, _HEADER_VERSION)
     return Header(number, salt, previous, end, databases, synced, own)
 
 

@@ -91,7 +91,7 @@ class Recovered:
             self._begin(self.incarnation, self.held.joined_in)
             self.dropped = True
         elif self.dropped:
-            raise self._corrupt("it was dropped")
+            raise self._corrupt("a record follows the deletion of the database")
         elif isinstance(change, StoreJoined):
             self._begin(change.incarnation, location.segment)
         elif self._awaited is Awaited.JOINED:
@@ -112,7 +112,10 @@ class Recovered:
             encoded = payload[PLACE_BYTES:]
             piece = describe(self.end, encoded)
             if piece.place != decode_place(payload):
-                raise self._corrupt(f"a piece says {decode_place(payload)}, its bytes say {piece.place}")
+                raise self._corrupt(
+                    f"log entry mismatch: the record is labelled {decode_place(payload)}, but its contents "
+                    f"give {piece.place}"
+                )
             self.apply(StorePiece(piece, b""), location)
 
     def lose(self) -> None:
@@ -137,7 +140,7 @@ class Recovered:
 
     def _apply(self, change: _InLog, location: Location) -> None:
         if not self.incarnation:
-            raise self._corrupt("it was never joined")
+            raise self._corrupt("a record precedes the follower's join record")
         index = self.index
         match change:
             case StorePiece(piece, _):
@@ -170,14 +173,14 @@ class Recovered:
             return
         count = self._find(place)
         if place.sequence < held.confirmed.sequence:
-            raise self._corrupt(f"it was cut at {place}, below the confirmed {held.confirmed}")
+            raise self._corrupt(f"log is truncated at {place}, before the committed entry {held.confirmed}")
         held.index.cut(count)
 
     def _find(self, place: Bookmark) -> int:
         """How many pieces lead up to `place`."""
         count = self.index.find(place)
         if count is None:
-            raise self._corrupt(f"{place} is not in its log")
+            raise self._corrupt(f"entry {place} is not in the log")
         return count
 
     def _corrupt(self, reason: str) -> Corrupt:

@@ -140,7 +140,7 @@ class ReplicaCopy:
 
     def _reload(self, directory: Directory, base: Bookmark) -> Generation:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
-        settings, reason = self._settings, "cold storage ends in another history"
+        settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = Generation.anew(directory, self._database_id, reason)
         try:
             return advance_to(
@@ -259,7 +259,7 @@ class ReplicaCopy:
         """This copy, read whole; raises `Unreachable` before it is open."""
         engine, file = self._engine, self._file
         if engine is None or file is None:
-            raise Unreachable(actor, "its copy is not open yet")
+            raise Unreachable(actor, "the replica has not opened its database file yet")
         return await self._reader.run(lambda: checked(engine, actor, region, file.mark))
 
     async def close(self) -> None:
@@ -298,7 +298,7 @@ class Applier:
     def apply(self, changes: Sequence[Change]) -> None:
         """Carries these out in order; raises `StorageFull` at the first for which there is no room, or `Corrupt`."""
         if self._overflown.is_set():
-            raise StorageFull(str(self._file.database), "it follows what did not fit")
+            raise StorageFull(str(self._file.database), "an earlier log entry did not fit on the disk")
         try:
             for change in changes:
                 self._apply(change)

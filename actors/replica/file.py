@@ -35,7 +35,7 @@ from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, start_frame
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, StorageFull
+from raylite.policies.errors import Corrupt, Error, StorageFull
 
 _RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
@@ -151,7 +151,7 @@ class ReplicaFile:
         self._check()
         count = self._count_to(place)
         if count and not self._held[count - 1].last:
-            raise self._break(f"{place} is inside an entry")
+            raise self._break(f"{place} is not the end of a log entry")
         self.mark = place
         self._marks.may_be_seen(place)
         self._hidden = count
@@ -168,7 +168,7 @@ class ReplicaFile:
         self._check()
         count = self._count_to(place)
         if count < self._hidden:
-            raise self._break(f"what follows {place} is confirmed")
+            raise self._break(f"cannot roll back to {place}, because later entries are committed")
         if count < len(self._held):
             self._wal.cut(self._held[count - 1].end if count else self._wal.published)
             del self._held[count:]
@@ -202,7 +202,7 @@ class ReplicaFile:
                     self._set_aside(spare)
                     self._guard.restart_wal()
             finally:
-                self._broken = "" if self._guard.is_up else "another client of SQLite took its write lock"
+                self._broken = "" if self._guard.is_up else "another SQLite connection took the write lock"
             return self._take_up(spare)
 
     def checkpoint_if_due(self) -> None:
@@ -232,7 +232,7 @@ class ReplicaFile:
 
         Every reader of this process must be closed before: closing our descriptor of `-shm` drops its locks.
         """
-        self._broken = self._broken or "it is closed"
+        self._broken = self._broken or "the file is closed"
         self._guard.close()
         self._wal.close()
         self._index.close()
@@ -243,12 +243,12 @@ class ReplicaFile:
     def _put(self, place: Bookmark, header: Header, pages: Pages) -> None:
         inside = bool(self._held) and not self._held[-1].last
         if place.sequence != self.tail.sequence + (not inside):
-            raise self._break(f"{place} cannot follow {self.tail}")
+            raise self._break(f"log entry {place} cannot follow {self.tail}")
         if pages.numbers:
             frames = self._frames(place, header, pages)
             written = self._wal.append(frames, leads=not inside)
         elif inside:
-            raise self._break(f"{place} has no pages, but the piece before it is not the last of its entry")
+            raise self._break(f"log entry {place} continues with a part that has no pages")
         else:
             written = None
         self._held.append(Held(place, header.last, header.database_pages, self._wal.end, written))
@@ -256,7 +256,7 @@ class ReplicaFile:
     def _frames(self, place: Bookmark, header: Header, pages: Pages) -> bytearray:
         count = len(pages.numbers)
         if header.page_size != PAGE_SIZE:
-            raise self._break(f"{place} has pages of {header.page_size} bytes")
+            raise self._break(f"log entry {place} has an unexpected page size ({header.page_size})")
         frames = bytearray(count * FRAME_BYTES)
         for index, (number, content) in enumerate(zip(pages.numbers, pages.contents, strict=True)):
             commits = header.last and index == count - 1
@@ -272,7 +272,7 @@ class ReplicaFile:
         for count, held in enumerate(self._held, 1):
             if held.place.digest == place.digest:
                 return count
-        raise self._break(f"{place} is not among the {len(self._held)} pieces behind {self.published}")
+        raise self._break(f"{place} is not in the part of the log that was received after {self.published}")
 
     def _passes_goal(self, count: int) -> bool:
         """Whether the copy is whole once the first `count` pieces show."""
@@ -280,7 +280,9 @@ class ReplicaFile:
         if goal is None or any(held.last and held.place.digest == goal.digest for held in self._held[:count]):
             return True
         if self.mark.sequence >= goal.sequence or self.mark.epoch > goal.epoch:
-            raise self._break(f"it may hold parts of {goal}, which is not in the log up to {self.mark}")
+            raise self._break(
+                f"file may contain parts of entry {goal}, which is not in the log up to {self.mark}"
+            )
         return False
 
     def _show(self, count: int) -> None:
@@ -312,7 +314,10 @@ class ReplicaFile:
             for held in waiting:
                 self._held.append(self._again(held, spare))
         except BaseException as error:
-            self._break(f"what waits for its confirmation is lost: {error}")
+            self._break(
+                "uncommitted log entries were lost during a checkpoint: "
+                f"{error.summary if isinstance(error, Error) else error}"
+            )
             raise
         return True
 

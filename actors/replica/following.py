@@ -49,7 +49,7 @@ class Following:
 
     def _followed(self, connection: Connection, reply: Payload | Error | None) -> None:
         if isinstance(reply, Error):
-            connection.close("it is not the primary, or not yet")
+            connection.close("the actor is not the primary, or is still starting")
 
     def _stream(self, connection: Connection, payload: Payload) -> Answering:
         """One message of a leader; carried out in order, answered when it is.
@@ -67,7 +67,9 @@ class Following:
             case m.Diverged():
                 effects = self.log.diverged(payload)
             case _:
-                raise Unreachable(self._service.name, f"a leader does not send {type(payload).__name__}")
+                raise Unreachable(
+                    self._service.name, f"unexpected {type(payload).__name__} message from the primary"
+                )
         return self._carry_out(effects)
 
     def _carry_out(self, effects: Sequence[core.Effect]) -> Answering:
@@ -96,7 +98,7 @@ class Following:
         answered: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
-            stopped = Unreachable(self._service.name, "its thread was stopped")
+            stopped = Unreachable(self._service.name, "the thread that applies log entries was stopped")
             error = stopped if applied.cancelled() else applied.exception()
             told = self._applied(changes, answer, error)
             if not answered.done():
@@ -120,7 +122,7 @@ class Following:
             if isinstance(change, core.Publish):
                 self._shown.show(change)
         if self._copy.is_held_back:
-            self._rebuild("somebody has been reading its copy for too long")
+            self._rebuild("a long-running read blocked checkpoints until the WAL reached its size limit")
         elif self._copy.is_checkpoint_due:
             self._service.hold(self._copy.checkpoint())
         return answer
@@ -145,7 +147,11 @@ class Following:
     def _rebuild(self, reason: str) -> None:
         """A copy that cannot go on is forgotten; the next process of this actor begins with an empty one."""
         self._copy.forget()
-        self._service.around.crash(Unreachable(self._service.name, reason))
+        self._service.around.crash(
+            Unreachable(
+                self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
+            )
+        )
 
     async def _keep_watch(self) -> None:
         """Tells readers on this node that the replica lives, and the registry of a primary that falls silent."""

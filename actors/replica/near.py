@@ -1,4 +1,4 @@
-"""A replica's copy, read by other processes of its node, who ask nobody (docs/architecture.md, Reads without a call).
+"""A replica's copy, read by other processes of its node, who ask nobody (docs/internals/architecture.md).
 
 The file `marks` lies beside the database, and says what is to be seen there. Whoever reads shares its lock; the next
 process of that copy takes the lock alone, and empties the file, before it moves the database away.
@@ -99,7 +99,7 @@ class NearCopy:
         with (folder / MARKS).open("rb") as file:
             self._map = mmap.mmap(file.fileno(), _BYTES, access=mmap.ACCESS_READ)
         if self._map[_BOOT:] != this_boot():
-            raise ValueError("it was written before this machine started")
+            raise ValueError("the replica's copy was written before the last reboot")
         self._idle: deque[_Reader] = deque()
         self._engines: list[Engine] = []
         self._closed = False

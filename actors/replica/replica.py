@@ -1,4 +1,4 @@
-"""A read replica of one database: applies what the primary sends, answers reads (docs/architecture.md, Replicas)."""
+"""A read replica of one database: applies what the primary sends, answers reads (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Replica(Service):
             return self._read(payload) or self._query(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
             return self._exports.answer(payload)
-        raise Unreachable(self.name, "it serves another database, or none")
+        raise Unreachable(self.name, "the replica is still starting, or serves a different database")
 
     def _read(
         self, query: Query, waited: float = 0.0
@@ -165,7 +165,9 @@ class Replica(Service):
     async def _snapshot(self, request: OpenExport) -> Taken:
         """What this copy shows; the bookmark is exactly the snapshot's."""
         if request.database != self.config.database_id or not await self._has_reached(request.bookmark):
-            raise Unreachable(self.name, f"it does not show {request.bookmark or 'a whole copy'} yet")
+            raise Unreachable(
+                self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
+            )
         return Taken(*await self._copy.snapshot())
 
     async def _has_reached(self, text: str) -> bool:
@@ -185,7 +187,9 @@ class Replica(Service):
         """What the primary answers."""
         connection = self._following.connection if self._following else None
         if connection is None:
-            raise Unreachable(primary_name(self.config.database), f"{self.name} has no connection to it")
+            raise Unreachable(
+                primary_name(self.config.database), f"{self.name} has no connection to this primary"
+            )
         left = max(0.0, deadline - boottime())
         return await connection.ask(msgspec.structs.replace(query, seconds=left), left)
 
@@ -212,7 +216,11 @@ class Replica(Service):
         connected = following is not None and following.connection is not None
         problems = () if connected else ("no connection to the primary",)
         if copy.full is not None:
-            problems = (*problems, str(copy.full))
+            problems = (
+                *problems,
+                f"the replica cannot apply writes because its disk is full: {copy.full.summary}. Free space "
+                "on that disk. The replica then resumes automatically",
+            )
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if copy.serves else "catching up",
             following.log.epoch if following else 0, str(self._shown.place), self._shown.lag_ms, copy.wal_bytes,

@@ -73,7 +73,9 @@ class WalAppender:
 
     def _begin(self, header: IndexHeader) -> None:
         if header.frames:
-            raise Corrupt("a WAL", f"{header.frames} frames", "another client of SQLite wrote them")
+            raise Corrupt(
+                "a WAL", f"{header.frames} frames", "another SQLite connection wrote to the replica's WAL"
+            )
         self._salts = header.salts if any(header.salts) else machine.here.token(8)
         encoded, start = WalHeader(self._order, self._checkpoints, self._salts).encode()
         self._medium.write(self._fd, encoded, 0)

@@ -62,11 +62,13 @@ class Record(msgspec.Struct, frozen=True):
             goal = Bookmark.parse(stored.goal) if stored.goal else None
             certain = Bookmark.parse(stored.certain)
         except (ValueError, RecursionError, BookmarkError) as error:  # also text that is no UTF-8
-            raise Corrupt("a copy's record", "its text", str(error)) from error
+            raise Corrupt(
+                "a database copy's metadata", "record file", f"cannot be decoded: {error}"
+            ) from error
         if stored.version != _RECORD_VERSION:
-            raise Corrupt("a copy's record", "its version", f"{stored.version}")
+            raise Corrupt("a database copy's metadata", "record file", f"unexpected version {stored.version}")
         if stored.check != stored.checksum():
-            raise Corrupt("a copy's record", "its checksum", "it does not fit what the record says")
+            raise Corrupt("a database copy's metadata", "record file", "checksum mismatch")
         return cls(stored.database_id, stored.boot, certain, goal)
 
 
@@ -109,7 +111,9 @@ class Directory:
                     raise
                 continue
             except BlockingIOError as error:
-                raise Unreachable(str(path), f"another process has held its lock for {seconds} s") from error
+                raise Unreachable(
+                    str(path), f"the directory is locked by another process (waited {seconds:g} s)"
+                ) from error
             if _names(path / _LOCK, lock):
                 return cls(path, lock, machine.here.boot())
             os.close(lock)
@@ -220,7 +224,7 @@ def open_keys(certain: Bookmark, data: bytes) -> Keys:
     check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
     place = str(certain).encode()
     if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(place):
-        raise Corrupt("a copy's keys", str(certain), "they are damaged, or those of another entry")
+        raise Corrupt("the stored idempotency keys", str(certain), "checksum or bookmark mismatch")
     return Keys.decode(body[len(place) :], certain.sequence)
 
 
@@ -245,7 +249,9 @@ def dismiss_readers(folder: Path) -> None:
     try:
         lock = RealFiles().lock(marks, limits.LEASE_SECONDS)
     except BlockingIOError as error:
-        raise Corrupt("a copy", str(folder), "another process reads it, and does not end") from error
+        raise Corrupt(
+            "a database copy", str(folder), "timed out waiting for another process to finish reading the copy"
+        ) from error
     os.pwrite(lock, bytes(os.fstat(lock).st_size), 0)  # it may be mapped: nobody believes it when it is empty
     os.close(lock)
 
@@ -310,4 +316,4 @@ def _remove_empty(folder: Path) -> None:
     except OSError as error:
         if error.errno != errno.ENOTEMPTY:
             raise
-        raise Unreachable(str(folder), f"it is in use ({error.strerror})") from error
+        raise Unreachable(str(folder), f"the directory is still in use ({error.strerror})") from error

@@ -225,7 +225,7 @@ class Direct:
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
         """See `Medium`."""
-        write_all(fd, data, offset, "a copy's WAL")
+        write_all(fd, data, offset, "a replica's WAL")
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
         """See `Medium`."""

@@ -63,7 +63,7 @@ class Generation:
             record, database = _examine(directory, database_id)
             dismiss_readers(database.parent)
         except Corrupt as error:
-            return cls.anew(directory, database_id, str(error))
+            return cls.anew(directory, database_id, error.summary)
         if record is None:
             return cls.anew(directory, database_id, "")
         folder = directory.next_folder()
@@ -74,7 +74,7 @@ class Generation:
             try:
                 generation._lengthen()
             except OSError as error:
-                return cls.anew(directory, database_id, f"the size in its first page cannot be: {error}")
+                return cls.anew(directory, database_id, f"page 1 gives an invalid database size: {error}")
         return generation
 
     @classmethod
@@ -143,7 +143,9 @@ class Generation:
         Raises `Corrupt` if the file may hold parts beyond it already.
         """
         if self.record.goal and self.record.goal.sequence > goal.sequence:
-            raise Corrupt("a copy's file", str(self.record.goal), f"it may hold entries beyond {goal}")
+            raise Corrupt(
+                "a database copy", str(self.record.goal), f"file may contain log entries after {goal}"
+            )
         if goal != self.record.goal and goal.digest != self.record.certain.digest:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
 
@@ -188,13 +190,23 @@ def _examine(directory: Directory, database_id: str) -> tuple[Record | None, Pat
     if record is None:
         return None, directory.path
     if record.database_id != database_id or record.boot != directory.boot:
-        raise Corrupt("a copy", str(directory.path), "it is of another database or of another boot")
+        raise Corrupt(
+            "a database copy",
+            str(directory.path),
+            "copy belongs to another database, or was written before the last reboot",
+        )
     found = [folder / DATABASE for folder in directory.folders() if (folder / DATABASE).exists()]
     if len(found) != 1:
-        raise Corrupt("a copy", str(directory.path), f"it has {len(found)} database files")
+        raise Corrupt(
+            "a database copy", str(directory.path), f"found {len(found)} database files, expected 1"
+        )
     size = found[0].stat().st_size
     if not size or size % PAGE_SIZE:
-        raise Corrupt("a copy", str(found[0]), f"{size} bytes are not whole pages")
+        raise Corrupt(
+            "a database copy",
+            str(found[0]),
+            f"file size ({size} bytes) is not a positive multiple of the page size",
+        )
     return record, found[0]
 
 
@@ -234,7 +246,10 @@ class Replay:
         header, pages = decode_pages(encoded)
         if self.reached == self.place or (pages.numbers and header.page_size != PAGE_SIZE):
             raise Corrupt(
-                "a replay", str(piece.place), f"page size {header.page_size}, the end is {self.place}"
+                "the replayed log",
+                str(piece.place),
+                f"entry is after the target {self.place}, or has an unexpected page size "
+                f"({header.page_size})",
             )
         for number, content in zip(pages.numbers, pages.contents, strict=True):
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))
@@ -249,7 +264,11 @@ class Replay:
         if kind is not None:
             return
         if self.reached.digest != self.place.digest or not self._whole or self._old_goal:
-            raise Corrupt("a replay", str(self.reached), f"it did not pass {self._old_goal or self.place}")
+            raise Corrupt(
+                "the replayed log",
+                str(self.reached),
+                f"replay did not reach entry {self._old_goal or self.place}",
+            )
         self._generation.set_certain(self.place, self._keys)
 
     def _advance(self, place: Bookmark, *, whole: bool) -> None:

@@ -31,7 +31,10 @@ class Spool:
             self.folder.mkdir(exist_ok=True)
             free = shutil.disk_usage(self.folder).free
             if free < size:
-                needs = f"a transfer needs {size} bytes on this disk beside the database, {free} are free"
+                needs = (
+                    f"the import or export needs {size:,} bytes of temporary space, but only {free:,} "
+                    "are free"
+                )
                 raise StorageFull(str(self.folder), needs)
             return SpoolFile(self.folder / token_hex(8))
 

@@ -100,13 +100,17 @@ class WalHeader(msgspec.Struct, frozen=True):
     def decode(cls, encoded: bytes) -> WalHeader:
         """The header in 32 bytes; raises `Corrupt` if it is none, or of a page size other than `PAGE_SIZE`."""
         if len(encoded) != HEADER_BYTES:
-            raise Corrupt("a WAL", "its header", f"{len(encoded)} bytes")
+            raise Corrupt("a WAL", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}")
         magic, version, page_size, checkpoint, salts, *total = _HEADER.unpack(encoded)
         if magic & ~1 != _MAGIC or version != _VERSION or page_size != PAGE_SIZE:
-            raise Corrupt("a WAL", "its header", f"magic {magic:x}, version {version}, pages of {page_size}")
+            raise Corrupt(
+                "a WAL",
+                "header",
+                f"unexpected magic number ({magic:x}), version ({version}) or page size ({page_size})",
+            )
         order: Order = "big" if magic & 1 else "little"
         if checksum(encoded[:-8], (0, 0), order) != tuple(total):
-            raise Corrupt("a WAL", "its header", "the checksum differs")
+            raise Corrupt("a WAL", "header", "checksum mismatch")
         return cls(order, checkpoint, salts)
 
 

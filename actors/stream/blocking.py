@@ -69,7 +69,9 @@ class BlockingConnection:
     def ask(self, query: Query, seconds: float) -> Answer | Failure:
         """The answer within `seconds`; raises `NoReply` if there is none, and what `append_payload` raises."""
         if os.getpid() != self._process:
-            raise Unreachable(self._actor, "this process is a fork of the one that dialled")
+            raise Unreachable(
+                self._actor, "the connection cannot be used, because it was opened before this process forked"
+            )
         self._number += 1
         self._deadline = boottime() + seconds
         with contextlib.ExitStack() as undo:
@@ -77,7 +79,7 @@ class BlockingConnection:
             request = bytearray()
             size = append_payload(request, REQUEST, self._number, query)
             if size + HEADER.size > limits.FRAME_BYTES:
-                raise LimitExceeded("a message", size, limits.FRAME_BYTES - HEADER.size, "bytes")
+                raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
             if self._delay:
                 machine.here.sleep(self._delay)
             try:
@@ -88,7 +90,9 @@ class BlockingConnection:
                 if (frame.kind, frame.number) != (REPLY, self._number) or not isinstance(
                     answer, Answer | Failure
                 ):
-                    raise Violation(f"a frame of kind {frame.kind} instead of the answer")
+                    raise Violation(
+                        f"expected the response to the query, received a frame of kind {frame.kind}"
+                    )
             except (OSError, Violation) as error:
                 raise NoReply(self._actor, str(error)) from error
             undo.pop_all()

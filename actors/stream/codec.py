@@ -85,7 +85,7 @@ class Frames:
             return None
         (length,) = _LENGTH.unpack_from(data, at)
         if not _LEAST <= length <= self.limit:
-            raise Violation(f"a frame of {length} bytes, {_LEAST} to {self.limit} are allowed")
+            raise Violation(f"invalid frame length: {length} bytes (allowed: {_LEAST} to {self.limit})")
         if held < _LENGTH_BYTES + length:
             return None
         _, kind, number = HEADER.unpack_from(data, at)
@@ -142,11 +142,11 @@ def decode_payload(encoded: bytes | memoryview) -> Payload:
             if found.mode is Mode.MANY:
                 check_values(chain.from_iterable([one.rows for one in found.statements]))
             if len(found.key) not in (0, KEY_BYTES):
-                raise ValueError(f"a key of {len(found.key)} bytes")
+                raise ValueError(f"idempotency key has {len(found.key)} bytes, expected {KEY_BYTES}")
         if isinstance(found, Query | OpenExport | RunImport) and math.isnan(found.seconds):
-            raise ValueError("seconds that are no number, of which no deadline can be made")
+            raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:
-        raise Violation(f"a payload that is none: {error}") from error
+        raise Violation(f"invalid message: {error}") from error
     return found
 
 

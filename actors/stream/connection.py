@@ -124,7 +124,7 @@ class Outgoing:
             size = append_payload(self._buffer, kind, number, payload)
             if size + HEADER.size > limits.FRAME_BYTES:
                 del self._buffer[start:]
-                raise LimitExceeded("a message", size, limits.FRAME_BYTES - HEADER.size, "bytes")
+                raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
         if mine:
             self._last = number
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
@@ -306,7 +306,7 @@ class Connection(asyncio.Protocol):
         """Call `callback` with the reason soon after the connection has ended."""
         self._closed.add_done_callback(lambda closed: callback(closed.result()))
 
-    def close(self, reason: str = "closed here") -> None:
+    def close(self, reason: str = "the connection was closed locally") -> None:
         """End it: whatever waits for a reply gets an error; queued bytes may still leave; handlers go on."""
         if self._reason is None:
             self._outgoing.flush()
@@ -322,7 +322,7 @@ class Connection(asyncio.Protocol):
 
     async def stop(self) -> None:
         """Close it, cancel the coroutines that its handlers returned, and wait for all of it."""
-        self.close("stopped here")
+        self.close("the connection was closed for a shutdown")
         tasks = self._tasks - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
@@ -376,12 +376,12 @@ class Connection(asyncio.Protocol):
                     self.under_way += 1
                     self._reply(number, None, PONG)
                 else:
-                    raise Violation(f"a frame of kind {kind}")
+                    raise Violation(f"unexpected frame kind {kind}")
                 if self.under_way > limits.CONNECTION_REQUESTS:
                     self._reading = False
                     self._transport.pause_reading()
         except Violation as violation:
-            self.abort(f"protocol violated: {violation}")
+            self.abort(f"protocol violation: {violation}")
         except Exception as error:  # noqa: BLE001 - a handler's bug goes to on_crash, not into the event loop
             self._crash(error)
         else:
@@ -392,10 +392,18 @@ class Connection(asyncio.Protocol):
         if self._reason is not None:
             return Unreachable(self.peer.actor, self._reason)
         if len(self._replies) + len(self._pongs) >= limits.CONNECTION_REQUESTS:
-            return Overloaded(f"the connection to {self.peer.actor}", limits.CONNECTION_REQUESTS)
+            return Overloaded(
+                f"the connection to {self.peer.actor} has reached its limit of "
+                f"{limits.CONNECTION_REQUESTS:,} requests in flight",
+                limits.CONNECTION_REQUESTS,
+            )
         lags = self._outgoing.paused or self._outgoing.distant_bytes
         if lags and self._outgoing.bytes > limits.OUTGOING_BYTES:
-            return Overloaded(f"bytes on their way to {self.peer.actor}", limits.OUTGOING_BYTES)
+            return Overloaded(
+                f"the send buffer of the connection to {self.peer.actor} is full ({limits.OUTGOING_BYTES:,} "
+                "bytes)",
+                limits.OUTGOING_BYTES,
+            )
         return None
 
     def _deliver(
@@ -403,7 +411,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Gives a reply, or an error, to whoever waits for it; raises what a callback raises."""
         if waiting is None:
-            raise Violation("a reply to a request that does not wait")
+            raise Violation("received a response that matches no pending request")
         if not isinstance(waiting, asyncio.Future):
             waiting(from_failure(result) if isinstance(result, Failure) else result)
         elif waiting.done():
@@ -448,7 +456,9 @@ class Connection(asyncio.Protocol):
     def _served(self, number: int, future: asyncio.Future[Payload | None]) -> None:
         """A request that took some time has its answer."""
         if future.cancelled():
-            answer: Payload | None = to_failure(NoReply("the request", "it was cancelled there"))
+            answer: Payload | None = to_failure(
+                NoReply("the serving actor", "the request was cancelled while it was running")
+            )
         elif (error := future.exception()) is None:
             answer = future.result()
         elif isinstance(error, Error):
@@ -470,8 +480,8 @@ class Connection(asyncio.Protocol):
         try:
             self._outgoing.queue(kind, number, reply)
         except LimitExceeded as error:
-            large = f"its {error.size} bytes are over the limit of {limits.FRAME_BYTES}"
-            self._outgoing.queue(kind, number, to_failure(OutcomeUnknown("the reply", large)))
+            large = f"the response is too large to send: {error.size:,} bytes (limit: {error.limit:,})"
+            self._outgoing.queue(kind, number, to_failure(OutcomeUnknown("the serving actor", large)))
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)
             return
@@ -486,7 +496,7 @@ class Connection(asyncio.Protocol):
             self.read()
 
     def _crash(self, error: BaseException) -> None:
-        self.abort(f"crashed: {error!r}")
+        self.abort(f"the connection was closed after an internal error: {error!r}")
         self._on_crash(error)
 
     def _end(self, reason: str) -> None:

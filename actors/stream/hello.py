@@ -107,9 +107,9 @@ def _greeting(encoded: bytes) -> _Greeting:
     try:
         found = _GREETING.decode(encoded)
     except (ValueError, RecursionError) as error:
-        raise Violation(f"a greeting that is none: {error}") from error
+        raise Violation(f"invalid handshake message: {error}") from error
     if len(found.nonce) != _NONCE_BYTES:
-        raise Violation(f"a greeting with {len(found.nonce)} random bytes")
+        raise Violation(f"handshake nonce has {len(found.nonce)} bytes, expected {_NONCE_BYTES}")
     return found
 
 
@@ -127,8 +127,13 @@ def _frame(kind: int, payload: bytes) -> bytes:
 def _version(frame: Frame) -> int:
     protocol, version = divmod(frame.number, 256)
     if protocol != _MAGIC:
-        raise Violation("it does not speak raylite's protocol")
+        raise Violation("the peer does not use the raylite protocol")
     return version
+
+
+def _version_mismatch(listener: int, dialler: int) -> str:
+    """Describe the mismatch for the dialler, which is the side that reports it."""
+    return f"the peer uses protocol version {listener}, but this process uses version {dialler}"
 
 
 class Dialling:
@@ -148,23 +153,24 @@ class Dialling:
         Raises `Unauthorized` for another key, `Unreachable` for another actor, version or a refusal, `Violation`.
         """
         version = _version(frame)
+        advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
         if frame.kind == REFUSAL:
-            raise self._unreachable(bytes(frame.payload).decode(errors="replace"))
+            raise self._unreachable(bytes(frame.payload).decode(errors="replace"), advice)
         if version != PROTOCOL:
-            raise self._unreachable(f"it speaks protocol version {version}, this process speaks {PROTOCOL}")
+            raise self._unreachable(_version_mismatch(version, PROTOCOL), advice)
         if frame.kind != WELCOME:
-            raise Violation(f"a frame of kind {frame.kind} instead of a welcome")
+            raise Violation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
         greeting = _greeting(welcome)
         key = self._identity.key
         if not hmac.compare_digest(mac, _mac(key, b"listener", self._hello, welcome)):
             raise Unauthorized(str(self._endpoint))
         if greeting.actor != self._endpoint.actor:
-            raise self._unreachable(f"{greeting.actor} lives there now")
+            raise self._unreachable(f"the address now belongs to {greeting.actor}")
         return greeting.peer(), _frame(PROOF, _mac(key, b"dialler", self._hello, welcome))
 
-    def _unreachable(self, reason: str) -> Error:
-        return Unreachable(str(self._endpoint), reason)
+    def _unreachable(self, reason: str, advice: str = "") -> Error:
+        return Unreachable(str(self._endpoint), reason, advice)
 
 
 class Refused(Exception):
@@ -191,21 +197,21 @@ class Listening:
     def _answer(self, frame: Frame) -> bytes:
         version = _version(frame)
         if version != PROTOCOL:
-            raise _refusal(f"it speaks protocol version {PROTOCOL}, this process speaks {version}")
+            raise _refusal(_version_mismatch(PROTOCOL, version))
         if frame.kind != HELLO:
-            raise Violation(f"a frame of kind {frame.kind} instead of a hello")
+            raise Violation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _greeting(hello)
         if greeting.expects != self._identity.actor:
-            raise _refusal(f"{self._identity.actor} lives there now")
+            raise _refusal(f"the address now belongs to {self._identity.actor}")
         self._hello, self._welcome, self._peer = hello, _greet(self._identity), greeting.peer()
         return _frame(WELCOME, self._own_mac(b"listener") + self._welcome)
 
     def _check(self, frame: Frame) -> Peer:
         if frame.kind != PROOF or frame.number != _NUMBER:
-            raise Violation(f"a frame of kind {frame.kind} instead of a proof")
+            raise Violation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
         if not hmac.compare_digest(bytes(frame.payload), self._own_mac(b"dialler")):
-            raise Refused(f"{self._peer.actor} holds another key")
+            raise Refused(f"{self._peer.actor} failed authentication")
         return self._peer
 
     def _own_mac(self, side: bytes) -> bytes:

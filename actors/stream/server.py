@@ -232,7 +232,7 @@ async def connect(
                 undo.pop_all()
             return connection
     except TimeoutError:
-        raise Unreachable(str(endpoint), f"no answer within {seconds:g} s") from None
+        raise Unreachable(str(endpoint), f"no response within {seconds:g} s") from None
     except OSError as error:
         raise Unreachable(str(endpoint), str(error)) from error
 
@@ -262,7 +262,7 @@ class _Caller(asyncio.Protocol):
             self._fail(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        reason = f"connection lost: {exc}" if exc else "it closed the connection"
+        reason = f"connection lost: {exc}" if exc else "the peer closed the connection during the handshake"
         self._fail(Unreachable(str(self._endpoint), reason))
 
     def _take(self, frame: Frame) -> None:
