@@ -1,36 +1,50 @@
-"""Every bound in one place: sizes in bytes, times in seconds unless the name says otherwise."""
+"""Every limit in one place. A name ends in its unit.
+
+The docstrings of the limits that users meet are published in docs/reference/limits.md.
+"""
 
 from __future__ import annotations
 
 # What a caller may send
 SQL_BYTES = 1_000_000
+"""Maximum length of one SQL statement."""
 PARAMETERS = 32_766
+"""Maximum number of values bound to one statement."""
 VALUE_BYTES = 64 << 20
+"""Maximum size of one TEXT or BLOB value.
+In a result with more than 32 columns, a value is limited to 2 GiB divided by the number of columns."""
 ROW_BYTES = VALUE_BYTES + (1 << 20)
-"""What SQLite itself accepts: the largest value and what else is in its row."""
+"""Maximum size of one row."""
 SCRIPT_BYTES = 64 << 20
+"""Maximum length of the script passed to `exec`."""
 BATCH_STATEMENTS = 10_000
+"""Maximum number of statements in a batch."""
 MANY_ROWS = 100_000
-"""Rows of values that one statement may be run with at once."""
+"""Maximum number of parameter rows in one `run_many` call."""
 RESULT_ROWS = 1_000_000
+"""Maximum number of rows that one query or batch returns."""
 RESULT_BYTES = 256 << 20
+"""Maximum size of the rows that one query or batch returns."""
 STATEMENT_SECONDS = 30.0
+"""Maximum run time of one statement, whatever timeout the caller sets."""
 STUCK_SECONDS = 5.0
-"""A process in which a statement goes on for so long after its time was over, though it was interrupted, is ended."""
+"""Time that a timed-out statement has to stop. If it keeps running, raylite restarts the actor."""
 LAST_WORDS_SECONDS = 0.1
-"""Whoever waits for that statement is told first."""
+"""Time to send errors to the callers of a stuck statement before the process exits."""
 SQLITE_HEAP_BYTES = 512 << 20
-"""What SQLite may take of a process's memory; rows are made there before anybody can count them."""
+"""Maximum memory that SQLite may allocate in one process."""
 DATABASE_BYTES = 256 << 30
-"""The largest database."""
+"""Maximum size of a database."""
 BUSY_SECONDS = 1.0
 """A statement waits this long for a lock of its file that another connection holds."""
 NAME_CHARACTERS = 64
+"""Maximum length of a database name."""
 
 # Relay
 FOLLOWERS = 5
+"""Number of durability followers per database. A majority of them is a quorum."""
 FOLLOWER_NODES = 64
-"""So many nodes have a follower actor of their own."""
+"""Maximum number of nodes that run a durability follower."""
 PIECE_BYTES = 1 << 20
 APPEND_BYTES = 1 << 20
 """Pieces that travel in one append message; one piece always may."""
@@ -42,6 +56,7 @@ WINDOW_BYTES = 32 << 20
 UNCONFIRMED_ENTRIES = 4096
 READ_BYTES = 4 << 20
 LEASE_SECONDS = 2.0
+"""Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
 LEASE_DRIFT_SECONDS = 0.2
 HEARTBEAT_SECONDS = 0.3
 QUORUM_LOOK_SECONDS = LEASE_SECONDS / 8
@@ -53,7 +68,7 @@ LOG_READ_SECONDS = 2.0
 RETRY_SECONDS = 0.3
 PROMISE_SECONDS = 2 * LEASE_SECONDS
 RESTART_WAIT_SECONDS = 10.0
-"""A takeover whose quorum relies on restarted followers waits for all members until this long after the restart."""
+"""After followers restart, the time that a database waits for its missing followers before it opens."""
 RESTART_GRACE_SECONDS = 1.0
 """The shortest such wait. It lets members that are up, but far away, answer."""
 EVIDENCE_SECONDS = 3.0
@@ -68,27 +83,29 @@ REMEMBERED_EPOCHS = 1000
 
 # Queries
 QUERY_SECONDS = 30.0
+"""Default timeout of a query, including waits and retries."""
 LONGEST_QUERY_SECONDS = 3600.0
-"""The longest timeout that a caller may set."""
+"""Maximum timeout that a caller may set."""
 ANSWER_GRACE_SECONDS = 0.5
 """Whoever should have answered by a deadline is given up this much later, so that its own error comes first."""
 THREAD_GRACE_SECONDS = 5.0
 """A thread waits this much longer than a query may take for the event loop that runs it."""
 CONFIRM_SECONDS = 5.0
-"""A response waits this long at the output gate, then its outcome is unknown."""
+"""Time that a write waits for a quorum that makes no progress. The write then raises `OutcomeUnknown`."""
 BOOKMARK_WAIT_SECONDS = 1.0
-"""A replica waits this long for a bookmark, then asks the primary."""
+"""Time that a replica has to catch up with a session's bookmark. The query then goes to the primary."""
 WAITING_QUERIES = 1024
+"""Maximum number of queries in flight at one primary, or queued in one session. More raise `Overloaded`."""
 REMEMBERED_KEYS = 16_384
-"""Writes of which a primary remembers key and outcome, for routers that have no answer and send them again;"""
+"""Number of recent writes whose idempotency keys a primary keeps, so that it applies a retry only once."""
 REMEMBERED_KEY_BYTES = 8 << 20
-"""fewer if their outcomes are larger than this in all."""
+"""Maximum total size of the results that are stored with those idempotency keys."""
 OUTCOME_BYTES = 16 << 10
-"""Rows of a write that are larger than this are not part of its outcome."""
+"""Maximum size of a write's returned rows that a retry can resend. Larger rows raise `OutcomeNotKept`."""
 TRANSACTION_SECONDS = 60.0
-"""A transaction that its caller has opened may last so long, for all other writes wait for its end,"""
+"""Maximum duration of an interactive transaction. Other writes wait while one is open."""
 TRANSACTION_IDLE_SECONDS = 10.0
-"""and it ends, too, when its caller asks nothing for so long."""
+"""Time without a statement after which an interactive transaction is rolled back."""
 READ_ATTEMPTS = 2
 """Copies that have a read which they do not answer: one that hangs them must not be handed to all."""
 GATHERING_SECONDS = 0.008
@@ -121,7 +138,7 @@ BLOCKING_SECONDS = 1.0
 BLOCKING_CONNECTIONS = 32
 """that a process keeps to one actor for such threads between their queries."""
 READ_ATTEMPT_SECONDS = 5.0
-"""A read that an actor does not answer within this time is asked of another one, too."""
+"""Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTING_SECONDS = 1.0
 """The routing actor has this long to say who serves a database; then a router that must know asks the registry."""
 MISSED_SECONDS = 2 * LEASE_SECONDS
@@ -131,9 +148,9 @@ REMEMBERED_TEXT_CHARACTERS = 10_000
 
 # Import and export
 TRANSFERS = 4
-"""Exports, and imports, that one actor has under way at a time; more are `Overloaded`."""
+"""Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""
 TRANSFER_BYTES = 64 << 30
-"""The largest file that an import takes."""
+"""Maximum size of an imported file."""
 TRANSFER_PART_BYTES = 1 << 20
 TRANSFER_PARTS = 4
 """Parts that a driver asks for, or sends, before it has the answer to the first of them."""
@@ -142,20 +159,22 @@ TRANSFER_CALL_SECONDS = 30.0
 TRANSFER_HOLD_SECONDS = 1.0
 """An actor that has nothing new to say about a transfer answers after this long."""
 TRANSFER_IDLE_SECONDS = 60.0
-"""A transfer that nobody asks for is given up after this long."""
+"""Time without client activity after which an import or export is aborted."""
 
 # HTTP
 HTTP_PORT = 8787
 HTTP_BODY_BYTES = 32 << 20
+"""Maximum size of a request body."""
 HTTP_BODY_SECONDS = 30.0
+"""Time that a client has to send a request body."""
 HTTP_SENDING_SECONDS = 120.0
-"""Whoever takes nothing of an answer for so long gets no more of it."""
+"""Time after which the gateway drops a client that has stopped reading its response."""
 HTTP_REQUESTS = 512
-"""Requests that one gateway has under way at a time; more are refused at once."""
+"""Maximum number of requests in flight at one gateway. More get status 429."""
 HTTP_HELD_BYTES = 1 << 30
-"""Answers that their callers have not taken yet; beyond it no request is taken."""
+"""Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
 HTTP_STRANGERS = 32
-"""Those of them that may wait until it is known whether their token is valid."""
+"""Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
 HTTP_CALLERS = 10_000
 """Callers whose rate a gateway remembers, where it has one."""
 HTTP_ROUTERS = 10_000
@@ -168,31 +187,31 @@ HTTP_GRAPHQL_BYTES = 64 << 10
 HTTP_COUNTED_TEXTS = 4096
 """Texts of queries, each of one hour and database, of which is counted how often they ran."""
 HTTP_PAGE = 1000
-"""Databases on a page of a list unless its caller says how many,"""
+"""Default page size when listing databases."""
 HTTP_PAGE_MOST = 10_000
-"""who may ask for so many."""
+"""Maximum page size when listing databases."""
 HTTP_TRANSFERS = 16
-"""Exports, and imports, that one process keeps at a time, files that wait included; one that was fetched gives way."""
+"""Maximum number of exports, and of imports, that one gateway keeps, including files that await download."""
 HTTP_SPOOL_BYTES = 20 << 30
-"""While its files are larger than this in all, it begins no new one."""
+"""Total size of a gateway's import and export files above which it starts no new transfer."""
 HTTP_UPLOAD_BYTES = 5 << 30
-"""D1's own limit for a file to import."""
+"""Maximum size of a file imported over HTTP, as in D1."""
 HTTP_POLL_SECONDS = 60.0
-"""A transfer that is not asked about for so long is given up, or forgotten if it is over;"""
+"""Time without a poll after which the gateway aborts or forgets an import or export."""
 HTTP_FILE_SECONDS = 3600.0
-"""a file that waits to be fetched or applied, or a place for one, after so long; and so long one may take to arrive."""
+"""Time that an upload may take, and that the gateway keeps an unused import or export file."""
 D1_SQL_BYTES = 100_000
-"""D1's own limits, for callers of its protocols alone: one statement,"""
+"""Maximum length of one statement sent over HTTP, as in D1."""
 D1_RESULT_BYTES = 32 << 20
-"""the results of a query: as JSON a byte of a blob takes four,"""
+"""Maximum size of the results of one HTTP request."""
 D1_VALUE_BYTES = 2_000_000
-"""a value bound to it,"""
+"""Maximum size of one value bound over HTTP, as in D1."""
 D1_REQUEST_SECONDS = 30.0
-"""and a whole request, be it a batch."""
+"""Maximum duration of one HTTP query or batch, as in D1."""
 TOKENS = 10_000
-"""Tokens of one system."""
+"""Maximum number of API tokens."""
 TOKENS_SECONDS = 2.0
-"""A gateway learns of new and revoked tokens so soon."""
+"""Time within which a gateway learns of a new or revoked token."""
 
 # Routing
 ROUTING_NEAR_MS = 5.0
@@ -200,21 +219,23 @@ ROUTING_NEAR_MS = 5.0
 ROUND_TRIP_SAMPLES = 8
 """Of the newest so many, at most PEER_SILENCE_SECONDS apart, the shortest counts."""
 ROUTING_LAG_MS = 5000.0
-"""A replica whose data is older gets no query."""
+"""Replication lag above which a replica receives no queries."""
 
 # Files
 SEGMENT_BYTES = 64 << 20
+"""Step in which a follower preallocates its journal."""
 QUARANTINE_BYTES = 1 << 30
+"""Maximum size of the corrupt journal files that a follower keeps for inspection."""
 QUARANTINE_FILES = 256
-"""Each follower keeps at most this much of its damaged journals."""
+"""Maximum number of the corrupt journal files that a follower keeps for inspection."""
 JOURNAL_ZERO_BYTES = 256 << 10
 """Written as zeros ahead of the journal's end: overwriting syncs in about half the time of filling new blocks."""
 REJOIN_SECONDS = 5.0
 """A follower that says for so long that it holds a database no more, which it should, joins it anew."""
 FOLLOWER_GONE_SECONDS = 600.0
-"""A follower that has been silent for so long is replaced by another one, if there is one."""
+"""Time after which an unresponsive follower is replaced, if another follower is available."""
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
-"""A copy on whose node nobody has used it for so long is removed there."""
+"""Time after which a node deletes a cached database file that has not been used."""
 FORMER_SECONDS = 600.0
 """A follower whose log of a database no primary has written to for so long asks whether it is a member still."""
 FORMER_DATABASES = 16
@@ -237,25 +258,24 @@ CHECKPOINT_WAIT_SECONDS = 0.05
 REPLICA_WAL_BYTES = 4 << 30
 """A replica whose readers keep its WAL from starting anew up to this makes its copy anew."""
 WAL_PAUSE_BYTES = 64 << 20
-"""Above this, writes pause until all is confirmed and the WAL is checkpointed to its end."""
+"""Size of the primary's write-ahead log above which writes pause for a checkpoint."""
 WAL_SNAPSHOT_BYTES = 1 << 30
-"""While a state is copied, which keeps the WAL from starting anew, writes go on up to this; beyond it the copy is given
-up."""
+"""Size that the write-ahead log may reach during an export, fork or verification before that operation is aborted."""
 DAMAGED_AGAIN_SECONDS = 3600.0
-"""A copy that is damaged again so soon after it was made anew is not made anew: what is in the log is damaged."""
+"""If a rebuilt database file is corrupt again within this time, raylite reports it instead of rebuilding it."""
 DIRECTORY_LOCK_SECONDS = 10.0
 
 # Cold storage
 PATTERN_SECONDS = 0.5
-"""One regular expression of Django's may take so long for one text: nothing else runs in its process meanwhile,"""
+"""Time that one of Django's regular expressions may spend on one value."""
 PATTERN_CHARACTERS = 1000
-"""and have so many,"""
+"""Maximum length of one of Django's regular expressions."""
 PATTERN_DEPTH = 4
-"""of groups with a count so many within each other: that time does not count how long it takes to be compiled."""
+"""Maximum nesting of counted groups in such an expression, because compilation has no time limit."""
 COLD_SEGMENT_BYTES = 16 << 20
-"""A segment of the log is cut when this much waits,"""
+"""Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
-"""or when something has waited this long."""
+"""Time after which a committed write is uploaded to cold storage."""
 COLD_LACKED = 3
 """So many attempts in a row find a part of the log nowhere before a copy of the database begins cold storage anew."""
 COLD_COUNT_SECONDS = 1.0
@@ -265,7 +285,7 @@ COLD_BLOCK_BYTES = 256 << 10
 COLD_CHUNK_BYTES = 4 << 20
 """Pages of a snapshot that are one object."""
 COLD_WAITING_BYTES = 1 << 30
-"""A database whose confirmed entries wait for cold storage beyond this takes no writes."""
+"""Upload backlog above which a database refuses writes with `Overloaded`."""
 COLD_LOG_LEAST_BYTES = 16 << 20
 """A shorter log gives no reason for a snapshot, however small the database is."""
 COLD_LOG_SEGMENTS = 4096
@@ -290,16 +310,16 @@ COLD_CHECK_SECONDS = 5.0
 CANCELLED_QUERIES = 1000
 """So many that were cancelled last each process remembers, in case they come to run there."""
 LONG_QUERY_SECONDS = 1.0
-"""A query that has taken so long is ended where it runs when its caller has gone; others end soon by themselves."""
+"""Run time after which a query is cancelled if its client has disconnected."""
 TALLIED_TEXTS = 1000
 TALLIED_CHARACTERS = 1000
 """So many texts of SQL, cut to so many characters, each copy counts the runs of."""
 METRICS_SECONDS = 5.0
-"""What is measured is exported this often, and what has happened to an actor is written to its node's log,"""
+"""Interval at which actors report metrics and log changes of state."""
 LOG_BYTES = 16 << 20
-"""of which there are two files of this size."""
+"""Size at which a node's log file is rotated. One older file is kept."""
 DRILL_SECONDS = 86_400.0
-"""A primary restores its database from cold storage alone, and compares, about once in this time."""
+"""Approximate interval between automatic test restores of an awake database."""
 COLD_TRIM_SECONDS = 60.0
 """Followers keep what was uploaded within this time, and at most within twice as much: copies that start need it."""
 COLD_RUN_SECONDS = 6 * 3600.0
@@ -307,6 +327,7 @@ COLD_RUN_SECONDS = 6 * 3600.0
 COLD_GRACE_SECONDS = 24 * 3600.0
 """What nothing refers to stays this long: its manifest may be about to be written."""
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
+"""Default retention of history for time travel. `raylite up --retention` changes it."""
 CLOCK_SECONDS = 1.0
 """A primary dates its entries by another clock once that of most of its followers differs by more."""
 RECOVERY_EPOCHS = 1 << 16
@@ -327,7 +348,7 @@ COLD_KEEP_SECONDS = 60.0
 COLD_SWEEP_SECONDS = 3600.0
 """and whether something is too old."""
 COLD_CACHE_BYTES = 10 << 30
-"""Databases as they once were, kept on a node's disk."""
+"""Maximum size of a node's cache of past database states."""
 
 # Connections
 FRAME_BYTES = (1 << 20) + PIECE_BYTES + APPEND_BYTES + RESULT_BYTES
@@ -367,7 +388,7 @@ WATCH_SECONDS = 20.0
 
 # Hibernation
 HIBERNATE_SECONDS = 600.0
-"""A database that nobody has asked for so long has no process any more, unless the system says otherwise."""
+"""Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
 SLEEPERS_SECONDS = 60.0
 """The registry asks followers so often whether they still hold the databases that are asleep,"""
 CHECKED_DATABASES = 10_000
@@ -381,7 +402,7 @@ WOKEN_AT_ONCE = 4
 SETTLE_SECONDS = 30.0
 """A primary that is to end confirms and uploads the rest within this time, or goes on."""
 LAST_UPLOAD_SECONDS = 30.0
-"""A database that is deleted is given that long for it."""
+"""Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
 SETTLED_SECONDS = 30.0
 """One that has given its reign up for that, and is not ended, starts anew."""
 
