@@ -113,7 +113,7 @@ def test_of_strangers_no_body_is_read(tmp_path: Path) -> None:
 def test_errors_do_not_tell_where_this_machine_keeps_its_files() -> None:
     damaged = Corrupt("the database file", "/home/ada/.raylite/databases/1/database", "malformed")
     assert "ada" not in error_text(damaged)
-    assert "database: malformed" in error_text(damaged)
+    assert "(database): malformed" in error_text(damaged)
     assert error_text(Unreachable("s3://bucket/path", "and/or https://example.org/a/b")) == str(
         Unreachable("s3://bucket/path", "and/or https://example.org/a/b")
     )

@@ -297,9 +297,9 @@ def test_who_may_only_read_queries_and_writes_nothing(tmp_path: Path) -> None:
             ):
                 for session in ({}, {"x_d1_bookmark": "first-unconstrained"}):
                     refused = await client.post(f"{SHOP}/query", {"sql": sql}, **bearer, **session)
-                    assert "may only read" in str(refused.content["errors"]), refused
+                    assert "read-only access" in str(refused.content["errors"]), refused
                 refused = await client.post("/d1/shop/query", {"sql": sql}, **bearer)
-                assert "may only read" in refused.content["error"], refused
+                assert "read-only access" in refused.content["error"], refused
             found = await client.post(f"{SHOP}/query", {"sql": "SELECT count(*) AS n FROM t"}, **bearer)
             assert found.content["result"][0]["results"] == [{"n": 0}]
             await client.system.query("primary:shop", "INSERT INTO t VALUES (1)")
@@ -335,7 +335,7 @@ def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.L
         ("ada", "create", "blog"), ("ada", "create", "blog"), ("ada", "delete", "blog"), ("", "delete", "blog"),
     ]  # fmt: skip
     assert [one["outcome"] == "done" for one in lines] == [True, False, True, False]
-    assert "exists already" in lines[1]["outcome"]
+    assert "already exists" in lines[1]["outcome"]
 
 
 def test_the_document_names_every_endpoint_its_statuses_and_the_token(tmp_path: Path) -> None:
@@ -347,6 +347,8 @@ def test_the_document_names_every_endpoint_its_statuses_and_the_token(tmp_path: 
         asked = document["paths"][f"{database}/query"]["post"]
         assert {"200", "400", "403", "404", "424", "503"} <= set(asked["responses"])
         assert "422" not in asked["responses"]
+        assert asked["summary"] == "Run SQL and return each row as an object."
+        assert asked["description"].startswith("All statements run in one transaction")
         assert asked["security"] == [{"HTTPBearer": []}]
         assert "x-d1-bookmark" in {one["name"] for one in asked["parameters"]}
 

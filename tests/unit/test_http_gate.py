@@ -119,7 +119,9 @@ def test_without_tokens_a_request_must_name_this_machine_and_come_from_no_other_
             assert (await ask(gate, host=host, origin=f"http://{host}"))[0] == 200
             assert (await ask(gate, host=host, origin="http://evil.example"))[0] == 403
         for host in ("evil.example:8787", "192.0.2.1", "", "localhost.evil.example", "x@evil.example"):
-            assert (await ask(gate, host=host))[0] == 403
+            status, _, content = await ask(gate, host=host)
+            assert status == 403
+            assert "the Host header must be localhost" in content["error"]
             assert (await ask(gate, host=host, origin=f"http://{host}", site="same-origin"))[0] == 403
 
     asyncio.run(case())
