@@ -47,22 +47,25 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
     """Brings the copy of cold storage at `place` up to now, then restores each database from it alone."""
     settings = api.settings()
     if not settings.cold:
-        raise NotAllowed("A backup without cold storage", "Switch that on: `raylite up --cold PLACE`.")
+        raise NotAllowed(
+            "A backup without cold storage",
+            "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
+        )
     source, target = open_store(settings.cold), _other(place, settings.cold)
     marker.check(source, settings.system_id)
     with moving("Backing up") as tell:
-        tell(Step("what was written last", 0, 0))
+        tell(Step("uploading the latest writes", 0, 0))
         entries: list[DatabaseEntry] = background.run(handles.call(REGISTRY, "databases"))
         registry_id = marker.read(source).registry_id
         late = background.run(_upload(entries, registry_id))
-        copy(source, target, lambda done, size: tell(Step("objects", done, size)))
+        copy(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=system.data_directory(data_dir)) as folder:
             for name, one in [
                 (REGISTRY_DATABASE, registry_id),
                 *((one.name, one.database_id) for one in entries),
             ]:
-                tell(Step(f"restoring {name}", len(found), len(entries) + 1))
+                tell(Step(f"verifying {name}", len(found), len(entries) + 1))
                 is_new = one not in late and not any(at.list(names.folder(one)) for at in (source, target))
                 proven = Proven(one) if is_new else prove(target, one, Path(folder))
                 found.append(_backed_up(name, proven, late.get(one, "")))
@@ -73,7 +76,8 @@ def _other(place: str, cold: str) -> Store:
     address = system.absolute(place)
     if address == cold:
         raise NotAllowed(
-            f"A backup in cold storage itself, {address},", "Choose another place, on other disks."
+            f"Using {address} as both the backup and cold storage",
+            "Keep the backup in a different folder or bucket, preferably on other disks.",
         )
     return open_store(address)
 
@@ -87,7 +91,7 @@ async def _upload(entries: Sequence[DatabaseEntry], registry_id: str) -> dict[st
             try:
                 await handles.call(actor, "span", database_id, seconds=2 * limits.COLD_FLUSH_SECONDS)
             except Error as error:
-                late[database_id] = f"what was written last may be missing: {error}"
+                late[database_id] = f"the latest writes may be missing from the backup: {error.summary}"
 
     awake = [one for one in entries if not one.asleep]
     await asyncio.gather(*[upload(primary_name(one.name), one.database_id) for one in awake])
@@ -114,13 +118,14 @@ def restore(place: str, data_dir: Path | None, regions: str, cold: str, *, wan: 
         data_format.check(path, store)
     if cluster.running(path) is not None:
         raise NotAllowed(
-            f"Restoring into a system that runs, {path},", "Give an empty directory with --data."
+            f"Restoring into the data directory of a running system ({path})",
+            "Use --data to give an empty directory.",
         )
     directory = DataDirectory(path)
     own, held = system.place_of_cold(directory, cold), directory.holding()
     if held.record is None and not held.journals:  # else `recover` goes on, or says why it does not
         source = _other(place, own)
         marker.read(source)
-        with moving("Restoring") as tell:
-            copy(source, open_store(own), lambda done, size: tell(Step("objects", done, size)))
+        with moving("Restoring the backup") as tell:
+            copy(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
     return cluster.recover(data_dir, regions, cold, "", wan=wan)

@@ -52,8 +52,10 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
         return cls(one.name, one.database_id, how.bookmark, time, how.problem)
 
     def __str__(self) -> str:
-        how = self.problem or f"rebuilt up to {self.bookmark} of {self.time or 'its beginning'}"
-        return f"{self.name} ({self.id}): {how}"
+        if self.problem:
+            return f"{self.name} ({self.id}): not recovered: {self.problem}"
+        when = self.time or "the database is empty, because none of its writes were found"
+        return f"{self.name} ({self.id}): recovered up to bookmark {self.bookmark} ({when})"
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -129,7 +131,7 @@ def recover(data_dir: Path | None, regions: str, cold: str, discarded: str, *, w
     data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is None:
-        address, (found, unnamed) = _started(path, regions, "Rebuilding raylite", start)
+        address, (found, unnamed) = _started(path, regions, "Recovering from cold storage", start)
     else:
         joined = recorded
         address, (found, unnamed) = _within(
@@ -137,7 +139,9 @@ def recover(data_dir: Path | None, regions: str, cold: str, discarded: str, *, w
         )
     if not found.databases:
         raise NotAllowed(
-            "Rebuilding a system that runs", "It was not rebuilt from cold storage: nothing is to be said."
+            "Recovering a system that is already running",
+            "To rebuild one database, run `raylite recover NAME`. "
+            "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
         )
     return Recovered(address, str(path), [RecoveredDatabase.of(one) for one in found.databases], unnamed)
 
@@ -162,7 +166,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
         report = _upload(recorded)
         ended: list[int] = []
         if recorded is not None and (recorded.pids or not recorded.lives):
-            step("a Ray head node and all that it started")
+            step("stopping the Ray head node and its processes")
             ended = _stop_and_forget(path, recorded)
     if report.outcome is Outcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
         print(f"Warning: {report}", file=sys.stderr)
@@ -175,7 +179,7 @@ def _upload(recorded: ClusterFile | None) -> Report:
     """Upload from the head node that `up` started, else from RAY_ADDRESS, else from the cluster that `up` joined."""
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.lives:
-            return Report(Outcome.FAILED, f"Ray does not answer at {recorded.address}")
+            return Report(Outcome.FAILED, f"Ray does not respond at {recorded.address}")
         return final_upload.run(recorded, closing=True)
     address = os.environ.get("RAY_ADDRESS")
     if address and address != "local":  # "local" would start a new cluster
@@ -205,9 +209,9 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
         def enter() -> ClusterFile:
             _stop_left_over(path)
             if existing is not None:
-                step(f"joining {existing}")
+                step(f"connecting to the Ray cluster at {existing}")
                 return ClusterFile(existing, "", ())
-            step("a Ray head node")
+            step("starting a Ray head node")
             DataDirectory(path).await_journals()  # a cluster that holds them keeps its cluster.json
             found = start_head(path)
             undo.callback(_stop_and_forget, path, found)
@@ -215,7 +219,7 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
             return found
 
         def work(directory: DataDirectory) -> T:
-            step("followers, registry, routing")
+            step("starting the followers, the registry and the routing actor")
             if existing is None:
                 return start(directory, names, places)
             with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
@@ -353,14 +357,17 @@ def descendants(pid: int) -> Iterator[int]:
 
 def _wait_until_up(process: subprocess.Popen[bytes], host: str, port: int, log: Path) -> None:
     deadline = time.monotonic() + START_SECONDS
+    advice = f"See {log} for Ray's output, then run the command again."
     while time.monotonic() < deadline:
         if process.poll() is not None:
             lines = log.read_text(errors="replace").strip().splitlines()[-3:]
-            raise Unreachable("a new Ray head node", f"it ended with {process.returncode}: {' '.join(lines)}")
+            reason = f"Ray exited with status {process.returncode} during startup: {' '.join(lines)}"
+            raise Unreachable("the new Ray head node", reason, advice)
         if is_listening(f"{host}:{port}"):
             return
         time.sleep(POLL_SECONDS)  # a port that opens tells nobody
-    raise Unreachable("a new Ray head node", f"it did not listen within {START_SECONDS:g} s; see {log}")
+    reason = f"Ray did not start listening within {START_SECONDS:g} s"
+    raise Unreachable("the new Ray head node", reason, advice)
 
 
 def wait_until_gone(pids: list[int], seconds: float) -> bool:

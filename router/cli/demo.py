@@ -30,6 +30,7 @@ from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.router.cli import dataset
 from raylite.router.cli.files import read_sql
 from raylite.router.cli.progress import steps
+from raylite.router.cli.wording import counted
 from raylite.router.client import api
 from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase
@@ -126,7 +127,9 @@ async def _run(
         await databases[0].prepare(HANDOFFS).run()
         step("waiting for a replica in each region")
         await _await_replicas(databases[0], set(regions))
-    console.print(f"{loaded} rows loaded; {CLIENTS_PER_REGION} clients in each of {', '.join(regions)}")
+    console.print(
+        f"Loaded {counted(loaded, 'row')}. Running {CLIENTS_PER_REGION} clients in each region: {', '.join(regions)}."
+    )
     tally = await _run_clients(console, databases, seconds)
     info = await databases[0].info()
     copies = await _check_copies([one.actor for one in info.actors])
@@ -202,19 +205,19 @@ async def _check_copies(actors: Sequence[str]) -> list[CopyCheck]:
 
 def _differences(copies: Sequence[CopyCheck], expected: int) -> list[str]:
     """What is wrong with the copies: one is away, damaged, or unlike the others."""
-    found = [f"{one.actor} is damaged: {'; '.join(one.problems)}" for one in copies if one.problems]
+    found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
-        found.append(f"Only {len(copies)} of {expected} copies could be read.")
+        found.append(f"Only {len(copies)} of the {expected} copies of the database could be checked.")
     if len({(one.bookmark, one.digest) for one in copies}) > 1:
-        found.append("Copies differ.")
+        found.append("The primary and the replicas do not all hold the same data.")
     return found
 
 
 def _conclusion(tally: Tally, copies: Sequence[CopyCheck]) -> str:
     return (
-        f"Proven: of {tally.handed_on} keys handed on, {tally.plain_stale} reads without the bookmark were stale, "
-        f"and with it none; no session missed its own write; {len(copies)} copies are whole, at one bookmark and "
-        "of the same pages."
+        f"All checks passed for {counted(tally.handed_on, 'write')}. Every session read its own write. "
+        f"Reads from another region: {tally.plain_stale:,} stale without the bookmark, 0 stale with the bookmark. "
+        f"All {len(copies)} copies of the database are intact and identical."
     )
 
 
@@ -256,12 +259,14 @@ def as_text(
 
 
 def _promises(tally: Tally) -> Table:
-    table = Table(
-        "what was read", "reads", "stale", title="A key is handed to another region and read at once"
+    table = Table("reader", "reads", "stale reads", title="Reading a row immediately after it was written")
+    table.add_row("the writer's own session", str(tally.handed_on), _verdict(tally.own_stale))
+    table.add_row(
+        "another region, without the writer's bookmark", str(tally.handed_on), str(tally.plain_stale)
     )
-    table.add_row("own write, same session", str(tally.handed_on), _verdict(tally.own_stale))
-    table.add_row("by another region, without the bookmark", str(tally.handed_on), str(tally.plain_stale))
-    table.add_row("by another region, with the bookmark", str(tally.handed_on), _verdict(tally.marked_stale))
+    table.add_row(
+        "another region, with the writer's bookmark", str(tally.handed_on), _verdict(tally.marked_stale)
+    )
     return table
 
 
@@ -271,7 +276,7 @@ def _verdict(stale: int) -> Text:
 
 def _regions(tally: Tally) -> Table:
     table = Table(
-        "region", "write ms", "read ms", "queries by who served them", title="Median latency by caller"
+        "region", "write (ms)", "read (ms)", "queries served by", title="Median latency by client region"
     )
     for region in tally.regions:
         served = [
@@ -287,7 +292,7 @@ def _median(found: Sequence[float]) -> str:
 
 
 def _lags(statuses: Sequence[ActorStatus]) -> Table:
-    table = Table("replica", "confirm lag ms", title="From the primary's confirmation to the replica's")
+    table = Table("replica", "lag (ms)", title="Replication lag")
     for one in statuses:
         if one.role == "replica":
             table.add_row(one.region, "" if one.lag_ms is None else f"{one.lag_ms:.1f}")
@@ -295,7 +300,9 @@ def _lags(statuses: Sequence[ActorStatus]) -> Table:
 
 
 def _copies(copies: Sequence[CopyCheck]) -> Table:
-    table = Table("copy", "bookmark", "pages", "digest", "integrity", title="Every copy, read whole")
+    table = Table(
+        "actor", "bookmark", "pages", "digest", "integrity", title="Check of the primary and the replicas"
+    )
     for one in copies:
         integrity = "; ".join(one.problems) or "ok"
         table.add_row(one.actor, one.bookmark, str(one.pages), one.digest[:16], integrity)
@@ -315,23 +322,25 @@ class Tally:
 
     def failings(self, *, wan: bool) -> list[str]:
         """Promises that were broken, and what the run did not show: then it proves nothing."""
-        found = [f"{count} times: {error}" for error, count in self.errors.items()]
+        found = [
+            f"{counted(count, 'query', 'queries')} failed: {error}" for error, count in self.errors.items()
+        ]
         if not self.handed_on:
-            return [*found, "No client has handed on a key: nothing was shown."]
+            return [*found, "No client completed a write, so consistency was not tested."]
         if self.own_stale:
-            found.append(f"{self.own_stale} sessions missed their own write.")
+            found.append(f"Sessions that did not see their own write: {self.own_stale:,}.")
         if self.marked_stale:
-            found.append(f"{self.marked_stale} reads with the bookmark were stale.")
+            found.append(f"Reads that were stale despite the writer's bookmark: {self.marked_stale:,}.")
         reads = sum(map(len, self.read_ms.values()))
         if 2 * self.reads_by_replicas < reads:
             found.append(
-                f"Replicas answered only {self.reads_by_replicas} of {reads} reads, the primary the others: "
-                "replicas are late or not there, see `raylite status` of a system that you keep."
+                f"Replicas served only {self.reads_by_replicas} of {reads} reads, so they were lagging or not running. "
+                "To investigate, run the demo with --data DIR and read DIR/logs/raylite.jsonl."
             )
         if wan and not self.plain_stale:
             found.append(
-                "No read without the bookmark was stale, so nothing shows what bookmarks are for: "
-                "let it run for longer with --seconds."
+                "No read without the bookmark was stale, so this run does not show the effect of bookmarks. "
+                "Use --seconds to run the demo for longer."
             )
         return found
 

@@ -40,16 +40,19 @@ def read_sql(path: Path) -> str:
         with open(0, "rb", closefd=False) if descriptor_of(path) == 0 else path.open("rb") as file:
             data = file.read(limits.SCRIPT_BYTES + 1)
     except OSError as error:
-        raise ParameterError(f"{path} cannot be read: {error.strerror}") from error
+        raise ParameterError(f"cannot read {path}: {error.strerror}") from error
     if not data and is_stream(path):
-        raise ParameterError(f"{path} gave no data. Check the command that writes to the pipe")
+        raise ParameterError(f"no data was read from {path}", "Check the command that writes to the pipe.")
     if len(data) > limits.SCRIPT_BYTES:
-        raise ParameterError(f"{path} has more than {limits.SCRIPT_BYTES} bytes. Use `raylite import`")
+        raise ParameterError(
+            f"{path} is larger than the limit for a script ({limits.SCRIPT_BYTES:,} bytes)",
+            "Use `raylite import` for larger files.",
+        )
     try:
         return end_comments(data).decode().removeprefix("\N{BYTE ORDER MARK}")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ParameterError(
-            f"line {line} of {path} is not UTF-8 text. "
-            "Save the SQL as uncompressed UTF-8, or use `raylite import` for a SQLite file"
+            f"line {line} of {path} is not UTF-8 text",
+            "Save the SQL as uncompressed UTF-8, or use `raylite import` for a SQLite file.",
         ) from None

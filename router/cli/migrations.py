@@ -52,7 +52,10 @@ def create(folder: Path, message: str, now: datetime) -> Path:
     """
     name = message.strip().replace(" ", "_")
     if not name or "/" in name or "\0" in name:
-        raise ParameterError(f"{message!r} cannot be a part of a file's name")
+        raise ParameterError(
+            f"the migration message {message!r} cannot be used in a file name",
+            "Give a message that is not empty and contains no slash.",
+        )
     with translated(folder):
         folder.mkdir(parents=True, exist_ok=True)
         number = f"{_next_number(folder):0{_DIGITS}}"
@@ -69,7 +72,10 @@ def files(folder: Path) -> list[Migration]:
     Raises `ParameterError` if there is no such folder.
     """
     if not folder.is_dir():
-        raise ParameterError(f"there is no folder {folder} with migrations")
+        raise ParameterError(
+            f"the migrations folder {folder} does not exist",
+            "Choose another folder with --folder, or run `raylite migrations create`.",
+        )
     found = [Migration(path.relative_to(folder).as_posix(), path) for path in _sql_files(folder)]
     return sorted(found, key=lambda one: _order(one.name))
 
@@ -93,8 +99,9 @@ async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
             missing.append(migration)
     if _NESTED in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
-            f"the database records {_NESTED!r} without its folder, so that migration could run twice. Name the "
-            f"folder first: UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'"
+            f"the table {TABLE} records {_NESTED!r} without its folder, so that migration could be applied twice",
+            "Add the folder to the record first, replacing FOLDER with its name: "
+            f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'",
         )
     return missing
 
@@ -136,7 +143,7 @@ def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
     try:
         paths = [path for path in folder.iterdir() if not path.name.startswith(".")]
     except OSError as error:
-        raise ParameterError(f"{folder} cannot be read: {error.strerror}") from error
+        raise ParameterError(f"cannot read the folder {folder}: {error.strerror}") from error
     for path in paths:
         if path.is_dir():
             yield from _sql_files(path, (*ancestors, real))
@@ -174,11 +181,14 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
         return None
     stem = _stem(name)
     if "/" in stem:
-        return f"only NAME{SUFFIX} and NAME/{_NESTED} are migrations"
+        return f"a migration must be named NAME{SUFFIX} or NAME/{_NESTED}"
     if stem + SUFFIX in known:
-        return f"{stem + SUFFIX!r} is the same migration"
+        return f"the file counts as a duplicate of the migration {stem + SUFFIX!r}"
     if newest is not None and _order(name) < _order(newest):
-        return f"the later migration {newest!r} was applied without it. To apply it, rename it to {stem + SUFFIX!r}"
+        return (
+            f"the later migration {newest!r} is already applied. "
+            f"To apply the skipped file anyway, rename it to {stem + SUFFIX!r}"
+        )
     return None
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
-from typing import cast
+from typing import Final, cast
 
 import msgspec
 from rich.console import Console, Group, RenderableType
@@ -27,11 +27,33 @@ from raylite.router.cli.insights import Insight
 from raylite.router.cli.progress import console
 from raylite.router.cli.results import ResultTable
 from raylite.router.cli.session import Executed, SystemStatus
+from raylite.router.cli.wording import counted, fault_tolerance, not_responding
 from raylite.router.client.database import DatabaseInfo
 from raylite.router.client.moments import bookmark_in, describe
 
 _SHOWN = 200
 """Characters of a statement in a table."""
+_LABELS: Final = {
+    "asleep": "hibernating",
+    "ended": "stopped",
+    "follower": "new follower",
+    "megabytes": "size (MB)",
+    "oldest": "earliest restore point",
+    "oldest_time": "earliest restore time",
+    "size": "file size (bytes)",
+    "size_after": "database size (bytes)",
+    "undo": "undo bookmark",
+    "upload": "upload to cold storage",
+}
+"""What people see instead of the JSON keys that do not explain themselves."""
+ACTOR_COLUMNS: Final = {
+    "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
+    "lag (ms)": "The time from the commit of a replica's newest entry until the replica could serve that entry.",
+    "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
+    "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
+}
+"""The columns of `actors` that `--help` explains."""
+_LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 problems = Console(stderr=True, markup=False, emoji=False)
 
 
@@ -57,7 +79,11 @@ def show(facts: dict[str, object], *, as_json: bool) -> None:
         _json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{name}: {_in_words(value)}", highlight=False, soft_wrap=True)
+        console.print(f"{_label(name)}: {_in_words(value)}", highlight=False, soft_wrap=True)
+
+
+def _label(key: str) -> str:
+    return _LABELS.get(key, key.replace("_", " "))
 
 
 def _in_words(value: object) -> str:
@@ -77,7 +103,7 @@ def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
     if as_json:
         _json({what: list(found)})
         return
-    console.print(f"{what}: {'' if found else 'none'}", highlight=False)
+    console.print(f"{_label(what)}: {'' if found else 'none'}", highlight=False)
     for one in found:
         console.print(f"  {one}", highlight=False)
 
@@ -105,15 +131,19 @@ def info(found: DatabaseInfo, *, as_json: bool) -> None:
     size = "".join([f", {decimal(one.database_bytes)}" for one in found.actors if one.database_bytes])
     console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}", highlight=False)
     if found.fork is not None:
-        console.print(f"a fork of {found.fork.parent} at {found.fork.bookmark}", highlight=False)
+        console.print(
+            f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}",
+            highlight=False,
+            soft_wrap=True,
+        )
     if found.asleep:
-        console.print("asleep: it has no processes until somebody uses it")
+        console.print("The database is hibernating. The next query wakes it.")
         return
     console.print(actors(found.actors))
     answering = {one.actor for one in found.actors}
     for one in (primary_name(found.name), *(replica_name(found.name, region) for region in found.replicas)):
         if one not in answering:
-            console.print(f"{one} does not answer", style="red")
+            console.print(not_responding(one), style="red")
 
 
 def insights(found: Sequence[Insight], *, as_json: bool) -> None:
@@ -121,15 +151,14 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
     if as_json:
         _json(found)
         return
-    shown = Table(
-        "text", *[Column(name, justify="right") for name in ("runs", "ms", "slowest", "read", "written")]
-    )
+    measures = ("runs", "mean\n(ms)", "slowest\n(ms)", "rows\nread", "rows\nwritten")
+    shown = Table("query", *[Column(name, justify="right") for name in measures])
     for one in found:
         text = Text("\n").join(
             [
                 Text(" ".join(one.text.split())[:_SHOWN]),
-                *[Text(scan, "yellow") for scan in one.scans],
-                *([Text(one.index, "green")] if one.index else []),
+                *[Text(f"Query plan: {scan}", "yellow") for scan in one.scans],
+                *([Text(f"Suggested index: {one.index}", "green")] if one.index else []),
             ]
         )
         figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
@@ -157,15 +186,16 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         _json(msgspec.to_builtins(found))
         return
     for actor in found.missing:
-        console.print(f"{actor} does not answer", style="bold red", highlight=False)
+        console.print(not_responding(actor), style="bold red", highlight=False)
     console.print(actors(found.actors, found.homes, console.width))
     if found.asleep:
-        console.print(f"{found.asleep} databases are asleep.", highlight=False)
-    console.print(
-        f"{found.tolerated_nodes} nodes may be lost, whichever, without losing anything acknowledged."
-    )
+        console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
+    console.print(fault_tolerance(found.tolerated_nodes), highlight=False)
     if found.crowded:
-        console.print("Followers share a node though others have room: `raylite rebalance` moves them.")
+        console.print(
+            "Some databases have several followers on one node, although other nodes are available. "
+            "Run `raylite rebalance` to spread the followers."
+        )
 
 
 def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
@@ -180,9 +210,13 @@ def recovered(found: Recovered, *, as_json: bool) -> None:
         return
     for one in found.databases:
         console.print(str(one), highlight=False, soft_wrap=True)
-    console.print("What was acknowledged later is lost.")
+    console.print(_LATER_WRITES_LOST)
     for unnamed in found.unnamed:
-        console.print(f"{unnamed}: cold storage has it, the catalogue does not name it", highlight=False)
+        console.print(
+            f"Database {unnamed} was not recovered, because the recovered catalogue does not list it. "
+            "Its data remains in cold storage.",
+            highlight=False,
+        )
 
 
 def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
@@ -192,7 +226,7 @@ def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
         _json(msgspec.to_builtins(one))
         return
     console.print(str(one), highlight=False, soft_wrap=True)
-    console.print("What was acknowledged later is lost.")
+    console.print(_LATER_WRITES_LOST)
 
 
 def actors(
@@ -200,19 +234,19 @@ def actors(
 ) -> RenderableType:
     """What is wrong, in whole sentences, and all actors, one line each in 80 columns unless names are long.
 
-    at: epoch and sequence of the newest entry that is confirmed as far as the actor knows; lag: milliseconds;
-    WAL: megabytes; votes: followers that answer a primary, and how many it needs. In a wide terminal also where each of
-    the `homes` is, since when it runs, and how large a primary's database is.
+    `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
+    the size of each primary's database.
     """
     is_wide = bool(homes) and width >= _WIDE
-    names = ("actor", "region", "pid", "state", "at", "lag", "WAL", "votes", *(_MORE if is_wide else ()))
-    table = Table(box=None, padding=(0, 1, 0, 0), header_style="bold")
+    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMNS]
+    names = ("actor", "region", "pid", "state", *explained, *(_MORE if is_wide else ()))
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
     for one in statuses:
         cells = [
             one.actor, one.region, str(one.pid), one.state, _short(one.bookmark),
-            "" if one.lag_ms is None else f"{one.lag_ms:.1f}", f"{one.wal_bytes / 1e6:.1f}" if one.bookmark else "",
+            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark else "",
             f"{one.answering}/{one.needed}" if one.needed else "",
         ]  # fmt: skip
         home = homes.get(one.actor)
@@ -225,8 +259,16 @@ def actors(
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
-_MORE = ("node", "runs for", "size")
+_MORE = ("node", "uptime", "size")
 _WIDE = 110
+_PRECISE_LAG_MS = 1000
+"""A longer lag is shown without decimals, so that the table fits 80 columns."""
+
+
+def _lag(milliseconds: float | None) -> str:
+    if milliseconds is None:
+        return ""
+    return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"
 
 
 def _short(bookmark: str) -> str:
@@ -247,7 +289,7 @@ def executed(found: Executed, *, as_json: bool) -> None:
     if found.tables:
         changes = sum(one.result.meta.changes for one in found.tables)
         meta = found.tables[-1].result.meta
-        done = f"{len(found.tables)} statements, {changes} rows changed"
+        done = f"{counted(len(found.tables), 'statement')}, {counted(changes, 'row')} changed"
         console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})", highlight=False)
     if found.bookmark:
         console.print(f"bookmark: {found.bookmark}", highlight=False, soft_wrap=True)
@@ -262,7 +304,10 @@ def _result(one: ResultTable, bookmark: str) -> dict[str, object]:
     }
     if len(set(one.columns)) < len(one.columns):
         shown |= {"columns": one.columns, "rows": one.rows}
-        note('Warning: columns share a name, and "results" has only the last. "columns" and "rows" have all.')
+        note(
+            'Warning: some columns share a name, so "results" holds only the last of them. '
+            'Use "columns" and "rows" to get every column.'
+        )
     return shown | ({"bookmark": bookmark} if bookmark else {})
 
 
@@ -271,7 +316,7 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool) -> None:
     if as_json:
         _json(rows)
         return
-    _print_table(rows[0] if rows else (), (row.values() for row in rows))
+    _print_table(map(_label, rows[0] if rows else ()), (row.values() for row in rows))
 
 
 def _print_table(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:

@@ -67,7 +67,7 @@ class CliSession:
     def joined(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Joins the system that runs for this directory; raises `Unreachable` if none does."""
         with kept_from_others():
-            with steps("Joining raylite"):
+            with steps("Connecting to raylite"):
                 api.join_running(data_dir)
             try:
                 yield cls()
@@ -123,7 +123,7 @@ class CliSession:
 
     def read_past(self, name: str, sql: str, moment: str, region: str | None) -> Executed:
         """Runs one statement on the database as it was."""
-        with steps(f"Reading {name} as it was"):
+        with steps(f"Reading an earlier state of {name}"):
             past = api.connect(name, region=region).at(moment)
             return Executed([fetch_table(past.prepare(sql))], past.bookmark)
 
@@ -155,17 +155,17 @@ class CliSession:
     def rebalance(self) -> dict[str, str]:
         """Moves followers that share a node; who came, by database."""
         with steps("Moving followers") as step:
-            return rebalance(lambda done, of: step(f"{done} of {of}"))
+            return rebalance(lambda done, of: step(f"{done} of {of} moves"))
 
     def recover(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
         """Rebuilds a database that has lost its quorum."""
-        with steps(f"Rebuilding {name}"):
+        with steps(f"Recovering {name}"):
             return recover(name, gone)
 
     def time_travel_info(self, name: str, timestamp: str | None) -> dict[str, object]:
         """The bookmark of now or of a time, and the oldest state that is kept."""
         database = api.connect(name)
-        with steps(f"Asking cold storage about {name}"):
+        with steps(f"Looking up restore points of {name}"):
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": as_text(span.oldest_us)}

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from operator import attrgetter
+from typing import Final
 
 import msgspec
 from rich.console import Group, RenderableType
@@ -18,9 +20,28 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 from raylite.router.cli.progress import console
 from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.wording import UNCOUNTED_READS, counted, fault_tolerance, not_responding
 
-_FRAME = 5
+_FRAME = 8
 """Lines that are neither a database nor a problem."""
+_NOTE_WIDTH = 80
+"""Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
+LOAD_COLUMNS: Final = {
+    "database": "The name of the database. `registry` is raylite's own catalogue.",
+    "primary": "The region of the primary.",
+    "queries per s": "The queries per second on the primary and all replicas.",
+    "% from replicas": "The share of the queries that replicas served.",
+    "latency (ms)": "The mean time from the arrival of a query at an actor until its response.",
+    "rows read/s": "The estimated number of rows read per second.",
+    "rows written/s": "The number of rows written per second.",
+    "failed per s": "The queries per second that failed or were rejected.",
+    "max lag (ms)": "The replication lag of the slowest replica.",
+}
+"""The columns of the table, as `--help` explains them."""
+_HEADERS: Final = (
+    "queries\nper s", "% from\nreplicas", "latency\n(ms)", "rows\nread/s", "rows\nwritten/s", "failed\nper s",
+    "max lag\n(ms)",
+)  # fmt: skip
 
 
 class Rate(msgspec.Struct, frozen=True):
@@ -92,13 +113,13 @@ def loads(found: Iterable[Rate]) -> list[Load]:
 
 def shown(system: SystemStatus, busiest: list[Load], height: int) -> RenderableType:
     """What is wrong, and as many databases as fit."""
-    trouble = [f"{one} does not answer" for one in system.missing]
+    trouble = [not_responding(one) for one in system.missing]
     trouble += [f"{one.actor}: {problem}" for one in system.actors for problem in one.problems]
-    lines = [Text(one, "red", overflow="ellipsis", no_wrap=True) for one in trouble[: height // 3]]
+    lines = [_line(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("database", overflow="ellipsis")  # which gives way to the others
     table.add_column("primary", no_wrap=True)
-    for name in ("queries/s", "near", "ms", "read/s", "written/s", "failed/s", "lag ms"):
+    for name in _HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
     for one in busiest[: max(1, height - _FRAME - len(lines))]:
         table.add_row(
@@ -106,9 +127,16 @@ def shown(system: SystemStatus, busiest: list[Load], height: int) -> RenderableT
             f"{one.read:.0f}", f"{one.written:.0f}", f"{one.failed:.1f}", f"{one.lag_ms:.1f}",
         )  # fmt: skip
     total = sum(map(attrgetter("queries"), busiest))
-    databases = f"{len(busiest)} databases, {system.asleep} asleep"
-    head = f"{time.strftime('%X')}  {total:.0f} queries/s, {databases}, {system.tolerated_nodes} nodes may be lost"
-    return Group(Text(head, overflow="ellipsis", no_wrap=True), *lines, "", table)
+    names = (*system.missing, *(one.actor for one in system.actors))
+    databases = sum(name.startswith("primary:") for name in names) + system.asleep
+    inventory = f"{counted(databases, 'database')} ({system.asleep:,} hibernating)"
+    head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
+    notes = [*textwrap.wrap(fault_tolerance(system.tolerated_nodes), _NOTE_WIDTH), UNCOUNTED_READS]
+    return Group(_line(head), *lines, *map(_line, notes), "", table)
+
+
+def _line(text: str, style: str = "") -> Text:
+    return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
 def watch(ask: Callable[[], SystemStatus], seconds: float) -> None:

@@ -41,7 +41,7 @@ failed = {}
 
 
 def look():
-    raise Corrupt("a journal", "there", "it says nothing")
+    raise Corrupt("a journal", "offset 0", "the checksum is wrong")
 
 
 print(nodes.on_nodes(nodes.live_nodes(), look, failed), *failed.values())
@@ -96,7 +96,7 @@ def test_the_first_of_many_tasks_starts_the_system_and_the_others_join_it(tmp_pa
     done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
     said = done.stdout.splitlines()
     assert "[0, 1, 2, 3]" in said, done.stderr[-3000:]
-    assert "{} a journal is damaged at there: it says nothing. Nothing of it is used." in said, said
+    assert "{} corrupt data in a journal (offset 0): the checksum is wrong" in said, said
     assert "written" in said, said
 
 

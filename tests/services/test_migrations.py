@@ -177,9 +177,9 @@ def test_a_new_migration_has_the_next_number_as_wrangler_counts(tmp_path: Path, 
     assert migrations.create(folder, "x", NOW).name == "12001_x.sql"
     assert migrations.create(tmp_path / "new" / "folder", "first", NOW).name == "0001_first.sql"
     for wrong in ("", "  ", "../x", "a\0b"):
-        with pytest.raises(ParameterError, match="file's name"):
+        with pytest.raises(ParameterError, match="cannot be used in a file name"):
             migrations.create(folder, wrong, NOW)
-    with pytest.raises(ParameterError, match="no folder"):
+    with pytest.raises(ParameterError, match=r"the migrations folder .*missing does not exist"):
         migrations.files(tmp_path / "missing")
 
 

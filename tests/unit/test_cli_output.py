@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from io import StringIO
 
 import pytest
@@ -10,8 +11,9 @@ from rich.console import Console
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus
-from raylite.router.cli.output import actors, problem, show, table
+from raylite.router.cli.output import ACTOR_COLUMNS, actors, problem, show, system, table
 from raylite.router.cli.progress import kept_from_others
+from raylite.router.cli.session import SystemStatus
 
 PLACE = str(Bookmark(12, 34_567, b"four", bytes(12)))
 STATUSES = [
@@ -19,7 +21,7 @@ STATUSES = [
     *(ActorStatus(f"follower:{index}", "follower", "weur", 100 + index, "storing", databases=3) for index in range(5)),
     ActorStatus(
         "primary:northwind", "primary", "enam", 4_194_304, "taking over", 12, PLACE, None, 4_194_304, 0, 2, 3,
-        ("follower:3 does not answer", "follower:4 has no room left on its disk"),
+        ("follower:3 does not respond", "follower:4 has no free disk space"),
     ),
     ActorStatus("replica:northwind:weur", "replica", "weur", 41_943, "serving", 12, PLACE, 1234.56, 123_456_789),
     ActorStatus("replica:northwind:apac", "replica", "apac", 41_944, "catching up", 0, "", None, 0),
@@ -44,15 +46,15 @@ def test_all_actors_fit_into_80_columns_one_line_each() -> None:
         "41943",
         "serving",
         "12.34567",
-        "1234.6",
+        "1235",
         "123.5",
     ]
 
 
 def test_what_is_wrong_is_told_whole_above() -> None:
     text = " ".join(shown(80)).split("state")[0]
-    assert "primary:northwind: follower:3 does not answer" in text
-    assert "primary:northwind: follower:4 has no room left on its disk" in text
+    assert "primary:northwind: follower:3 does not respond" in text
+    assert "primary:northwind: follower:4 has no free disk space" in text
 
 
 @pytest.mark.parametrize("width", [60, 80, 200])
@@ -90,3 +92,40 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
     assert "[bold]title" in printed.out
     assert printed.out.count(text) == 2
     assert f"StatementError: {text}" in printed.err
+
+
+def test_help_names_the_columns_as_the_table_does() -> None:
+    lines = shown(80, STATUSES[:1])
+    assert [line.split() for line in lines[:2]] == [
+        [name.split()[0] for name in ACTOR_COLUMNS],
+        ["actor", "region", "pid", "state", *(name.split()[1] for name in ACTOR_COLUMNS)],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        (0, "No fault tolerance: losing one node can lose committed data."),
+        (
+            1,
+            "Committed data survives the loss of any 1 node. Losing Ray's head node stops all databases "
+            "after about 60 s, until Ray and raylite are started again.",
+        ),
+    ],
+)
+def test_status_states_the_fault_tolerance(
+    nodes: int, expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with kept_from_others():
+        system(SystemStatus((), (), nodes), as_json=False)
+    assert " ".join(capsys.readouterr().out.split()).endswith(expected)
+
+
+def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFixture[str]) -> None:
+    facts: dict[str, object] = {"asleep": True, "served_by": "primary:shop"}
+    with kept_from_others():
+        show(facts, as_json=False)
+    assert capsys.readouterr().out == "hibernating: yes\nserved by: primary:shop\n"
+    with kept_from_others():
+        show(facts, as_json=True)
+    assert json.loads(capsys.readouterr().out) == facts

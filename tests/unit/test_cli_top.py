@@ -10,7 +10,7 @@ from rich.console import Console
 
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.top import Load, loads, rates, shown
+from raylite.router.cli.top import LOAD_COLUMNS, Load, loads, rates, shown
 
 
 def copy(actor: str, work: Work, pid: int = 1, lag_ms: float | None = None) -> ActorStatus:
@@ -63,5 +63,32 @@ def test_it_fits_a_terminal_however_much_there_is(width: int, height: int) -> No
     lines = text.getvalue().splitlines()
     assert len(lines) <= height
     assert all(len(line) <= width for line in lines)
-    assert "replica:shop:apac does not answer" in lines[1]
+    assert "replica:shop:apac does not respond" in lines[1]
     assert sum("12345.6" in line for line in lines) >= height // 3
+
+
+def frame(system: SystemStatus) -> list[str]:
+    text = StringIO()
+    Console(file=text, width=80, height=24).print(shown(system, [Load("shop"), Load("registry")], 24))
+    return text.getvalue().splitlines()
+
+
+def test_notes_are_complete_in_80_columns() -> None:
+    actors = (copy("primary:shop", Work()), ActorStatus("registry", "primary", "weur", 2, "open"))
+    head, *lines = frame(SystemStatus(actors, (), 2, asleep=3))
+    assert head.endswith("0 queries/s, 4 databases (3 hibernating)")
+    assert " ".join(lines[:3]) == (
+        "Committed data survives the loss of any 2 nodes. Losing Ray's head node stops all databases after about "
+        "60 s, until Ray and raylite are started again. "
+        "In-process reads (a client reading a replica on its own node) are not counted."
+    )
+    assert (
+        frame(SystemStatus(actors, (), 0))[1]
+        == "No fault tolerance: losing one node can lose committed data."
+    )
+
+
+def test_help_names_the_columns_as_the_table_does() -> None:
+    lines = frame(SystemStatus((), (), 0))
+    headers = " ".join(lines[lines.index("") + 1 :][:2])
+    assert sorted(headers.split()) == sorted(" ".join(LOAD_COLUMNS).split())

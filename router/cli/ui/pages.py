@@ -29,6 +29,7 @@ from raylite.router.cli.ui.parts import (
 )
 from raylite.router.cli.ui.watched import Watched
 from raylite.router.cli.ui.work import console, queries, table_names, tables, time_travel
+from raylite.router.cli.wording import UNCOUNTED_READS, fault_tolerance
 from raylite.router.client.sync import Database
 
 _EVERY: Final = 2.0
@@ -47,7 +48,9 @@ class Pages:
         watched = self._watched
         frame("")
         figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1")
-        chart = ui.echart(lines("queries a second, by region", {})).classes("w-full h-56")
+        tolerance = ui.label().classes("text-sm")
+        chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-56")
+        ui.label(UNCOUNTED_READS).classes("text-xs")
         search = ui.input("Find a database").props("clearable dense").classes("w-64")
         grid = ui.aggrid(grid_of(LOADS, [])).classes("w-full h-96")
 
@@ -56,11 +59,12 @@ class Pages:
             figures.clear()
             with figures:
                 total = sum(one.queries for one in (watched.looks[-1].rates if watched.looks else ()))
-                figure(f"{total:,.0f}", "queries a second")
+                figure(f"{total:,.0f}", "queries per second")
                 figure(f"{len(watched.databases):,}", "databases")
-                figure(f"{watched.status.asleep:,}", "asleep")
-                figure(str(watched.status.tolerated_nodes), "nodes may be lost")
-            draw(chart, lines("queries a second, by region", watched.series("", lambda one: one.queries)))
+                figure(f"{watched.status.asleep:,}", "hibernating")
+            if watched.status.actors:  # there are none until the first status arrives
+                tolerance.set_text(fault_tolerance(watched.status.tolerated_nodes))
+            draw(chart, lines("Queries per second, by region", watched.series("", lambda one: one.queries)))
             grid.options["rowData"] = [_shown(one) for one in watched.busiest(search.value or "")]
             grid.update()
 
@@ -78,10 +82,10 @@ class Pages:
             show_problems(ui.column(), [str(error)])
             return
         with ui.tabs().classes("w-full") as tabs:
-            for title in ("Copies", "Queries", "Tables", "SQL", "Time travel"):
+            for title in ("Overview", "Queries", "Tables", "SQL", "Time travel"):
                 ui.tab(title)
-        with ui.tab_panels(tabs, value="Copies").classes("w-full"):
-            with ui.tab_panel("Copies"):
+        with ui.tab_panels(tabs, value="Overview").classes("w-full"):
+            with ui.tab_panel("Overview"):
                 self._copies(name)
             with ui.tab_panel("Queries"):
                 queries(name)
@@ -99,15 +103,16 @@ class Pages:
             world = ui.echart(self._map([])).classes("grow h-72 min-w-[18rem]")
             grid = ui.aggrid(grid_of(COPIES, [])).classes("grow h-72 min-w-[18rem]")
         charts: dict[str, Callable[[Rate], float]] = {
-            "queries a second": lambda one: one.queries,
-            "milliseconds a query": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
-            "rows read a second": lambda one: one.read,
-            "rows written a second": lambda one: one.written,
+            "Queries per second": lambda one: one.queries,
+            "Mean latency (ms)": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
+            "Rows read per second": lambda one: one.read,
+            "Rows written per second": lambda one: one.written,
         }
         with ui.row().classes("w-full"):
             drawn = {
                 title: ui.echart(lines(title, {})).classes("grow h-56 min-w-[18rem]") for title in charts
             }
+        ui.label(UNCOUNTED_READS).classes("text-xs")
 
         def show() -> None:
             copies = [one for one in watched.status.actors if _is_copy(one, name)]
@@ -159,11 +164,12 @@ def _is_copy(actor: ActorStatus, name: str) -> bool:
 
 
 LOADS: Final = (
-    ("database", "database"), ("region", "primary"), ("queries", "queries/s"), ("near", "near %"), ("ms", "ms"),
-    ("read", "read/s"), ("written", "written/s"), ("failed", "failed/s"), ("lag", "lag ms"),
+    ("database", "database"), ("region", "primary region"), ("queries", "queries/s"), ("near", "% from replicas"),
+    ("ms", "mean latency (ms)"), ("read", "rows read/s"), ("written", "rows written/s"), ("failed", "failed/s"),
+    ("lag", "max lag (ms)"),
 )  # fmt: skip
 COPIES: Final = (
-    ("role", "role"), ("region", "region"), ("state", "state"), ("queries", "queries"), ("lag", "lag ms"),
+    ("role", "role"), ("region", "region"), ("state", "state"), ("queries", "queries"), ("lag", "lag (ms)"),
     ("bookmark", "bookmark"),
 )  # fmt: skip
 

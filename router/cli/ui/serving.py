@@ -48,7 +48,9 @@ class Locked:
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":
-            words = "Open the address that `raylite ui` has printed: it has the key.\n"
+            words = (
+                "Access denied. Open the full URL that `raylite ui` printed, which contains the access key.\n"
+            )
             await PlainTextResponse(words, 403)(scope, receive, send)
         else:
             await send({"type": "websocket.close", "code": 1008})

@@ -14,6 +14,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.top import Load, Rate, loads, rates
+from raylite.router.cli.wording import not_responding
 
 KEPT: Final = 300
 """Looks at the system that are remembered."""
@@ -57,7 +58,7 @@ class Watched:
             if not self._count % _LISTED_EVERY:
                 self.databases = {one.name: one for one in await asyncio.to_thread(self._list_all)}
         except Error as error:  # the registry is failing over, say
-            self.problem = str(error)
+            self.problem = f"The figures on this page could not be refreshed: {error.summary}"
             return
         now = time.monotonic()
         if self._count:
@@ -69,7 +70,7 @@ class Watched:
     @property
     def problems(self) -> list[str]:
         """All that is wrong, in words."""
-        missing = [f"{one} does not answer" for one in self.status.missing]
+        missing = [not_responding(one) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
 

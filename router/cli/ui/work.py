@@ -17,6 +17,7 @@ from raylite.router.cli.insights import insights
 from raylite.router.cli.results import fetch_table
 from raylite.router.cli.ui.parts import ROWID, result_grid, rows_grid, tried
 from raylite.router.cli.ui.rows import Difference, Row, cell, difference
+from raylite.router.cli.wording import UNCOUNTED_READS, counted
 from raylite.router.client.moments import as_text
 from raylite.router.client.sync import Database, Past
 from raylite.router.transfer.dump import quoted
@@ -59,15 +60,17 @@ def queries(name: str) -> None:
             rows_grid(
                 [
                     {
-                        "text": one.text, "runs": one.runs, "ms": round(one.ms / one.runs, 2),
-                        "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
-                        "reads whole": ", ".join(one.scans), "an index that would help": one.index,
+                        "query": one.text, "runs": one.runs, "mean (ms)": round(one.ms / one.runs, 2),
+                        "slowest (ms)": round(one.slowest_ms, 2), "rows read": one.rows_read,
+                        "rows written": one.rows_written, "full scans": ", ".join(one.scans),
+                        "suggested index": one.index,
                     }
                     for one in found or ()
                 ]
             )  # fmt: skip
 
-    ui.button("Look again", on_click=show).props("outline")
+    ui.label(UNCOUNTED_READS).classes("text-xs")
+    ui.button("Refresh", on_click=show).props("outline")
     ui.timer(0, show, once=True)
 
 
@@ -91,18 +94,20 @@ async def tables(database: Database, names: Sequence[str]) -> None:
         place.clear()
         with place:
             grid = rows_grid(contents.rows, editable=contents.key == [ROWID])
-            ui.label(
-                f"{len(contents.rows)} rows" + (", and maybe more" if len(contents.rows) == _ROWS else "")
-            )
+            partial_note = f"Showing the first {_ROWS} rows. Sorting applies only to these rows."
+            ui.label(partial_note if len(contents.rows) == _ROWS else counted(len(contents.rows), "row"))
 
         async def change(event: Any) -> None:
             column, value, row = event.args["colId"], event.args["newValue"], event.args["data"][ROWID]
             text = f"UPDATE {quoted(table)} SET {quoted(column)} = ? WHERE rowid = ?"
             former = next(each[column] for each in contents.rows if cell(each[ROWID]) == row)
             if cell(former) != former:
-                ui.notify("Not written: the table shows this value shortened. Change it with SQL.")
+                ui.notify(
+                    "Not saved: blobs, very long strings and very large integers cannot be edited here. "
+                    "Use the SQL tab."
+                )
             elif await tried(database.prepare(text).bind(_typed(value, former), row).run):
-                ui.notify("Written")
+                ui.notify("Saved")
             await show()
 
         grid.on("cellValueChanged", change)
@@ -135,7 +140,7 @@ def console(database: Database) -> None:
     editor.classes("w-full h-32 border")
     with ui.row():
         ui.button("Run", on_click=lambda: run(""))
-        ui.button("Plan", on_click=lambda: run("EXPLAIN QUERY PLAN ")).props("outline")
+        ui.button("Show query plan", on_click=lambda: run("EXPLAIN QUERY PLAN ")).props("outline")
     said, place = ui.label().classes("text-sm"), ui.column().classes("w-full")
 
     async def run(before: str) -> None:
@@ -145,8 +150,9 @@ def console(database: Database) -> None:
             return
         did = table.result.meta
         said.text = (
-            f"{did.served_by} in {did.served_by_region}: {len(table.rows)} rows, {did.changes} changes, "
-            f"{did.timings.round_trip_ms:.2f} ms, of which {did.duration:.2f} in SQLite. Seen: {session.bookmark}"
+            f"Served by {did.served_by} in {did.served_by_region}: {counted(len(table.rows), 'row')} returned, "
+            f"{did.changes:,} changed, in {did.timings.round_trip_ms:.2f} ms ({did.duration:.2f} ms in SQLite). "
+            f"Bookmark: {session.bookmark}"
         )
         with place:
             result_grid(table)
@@ -189,7 +195,7 @@ def time_travel(database: Database, names: Sequence[str]) -> None:
                 result.clear()
                 with result:
                     if _COMPARED in (len(before.rows), len(after.rows)):
-                        ui.label(f"Of {_COMPARED:,} rows only: the table has more")
+                        ui.label(f"Only the first {_COMPARED:,} rows of the table were compared.")
                     _show_difference(difference(before.rows, after.rows, before.key))
 
         async def fork() -> None:
@@ -203,25 +209,30 @@ def time_travel(database: Database, names: Sequence[str]) -> None:
 
         async def restore() -> None:
             with ui.dialog() as dialog, ui.card():
-                ui.label(f"Make {database.name} what it was at {moment.text}? That can be undone.")
+                ui.label(f"Restore all tables of {database.name} to {moment.text}? You can undo the restore.")
                 ui.button("Restore", on_click=lambda: dialog.submit(True), color="negative")
             if await dialog and (done := await tried(lambda: database.restore(then()))):
-                ui.notify(f"Restored. To undo it, restore {done.undo}", close_button=True, timeout=0)
+                undo = f"raylite time-travel restore {database.name} --bookmark {done.undo}"
+                ui.notify(
+                    f"The database was restored. To undo the restore, run: {undo}",
+                    close_button=True,
+                    timeout=0,
+                )
 
         with buttons:
             ui.button("Compare with now", on_click=compare)
-            ui.button("Fork from here", on_click=fork).props("outline")
-            ui.button("Restore", on_click=restore, color="negative").props("outline")
+            ui.button("Fork from this time", on_click=fork).props("outline")
+            ui.button("Restore to this time", on_click=restore, color="negative").props("outline")
 
-    ui.button("Ask cold storage what it keeps", on_click=begin)
+    ui.button("Show restore points", on_click=begin)
 
 
 def _show_difference(found: Difference) -> None:
-    for title, rows in (("Only then", found.removed), ("Only now", found.added)):
-        ui.label(f"{title}: {len(rows)} rows")
+    for title, rows in (("Deleted since then", found.removed), ("Added since then", found.added)):
+        ui.label(f"{title}: {counted(len(rows), 'row')}")
         if rows:
             rows_grid(rows)
-    ui.label(f"Changed: {len(found.changed)} rows")
+    ui.label(f"Changed since then: {counted(len(found.changed), 'row')}")
     if found.changed:
         both = [
             {name: f"{cell(old[name])} → {cell(value)}" if old[name] != value else value for name, value in new.items()}

@@ -1,0 +1,28 @@
+"""Phrases that the command line and the web page share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+UNCOUNTED_READS: Final = "In-process reads (a client reading a replica on its own node) are not counted."
+
+
+def counted(number: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun, such as "1 row" or "2,000 rows". The default plural adds an "s"."""
+    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
+
+
+def not_responding(actor: str) -> str:
+    """Return the problem line for an actor that did not report its status."""
+    return f"{actor} does not respond"
+
+
+def fault_tolerance(nodes: int) -> str:
+    """Describe what the loss of nodes does, given the number of nodes that every database's quorum can spare."""
+    if not nodes:
+        return "No fault tolerance: losing one node can lose committed data."
+    # Ray's processes exit once the head has been unreachable for `gcs_rpc_server_reconnect_timeout_s`.
+    return (
+        f"Committed data survives the loss of any {counted(nodes, 'node')}. "
+        "Losing Ray's head node stops all databases after about 60 s, until Ray and raylite are started again."
+    )
