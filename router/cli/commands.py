@@ -10,6 +10,7 @@ import sys
 from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
 
 import click
 import msgspec
@@ -18,66 +19,122 @@ from raylite.policies.transfer import Kind
 from raylite.router.cli import migrations as files
 from raylite.router.cli import output
 from raylite.router.cli.files import INPUT, OUTPUT
+from raylite.router.cli.help import Command, Group, argument
 from raylite.router.cli.session import CliSession
+from raylite.router.client.moments import CLOCK_SKEW_SECONDS
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.pipes import descriptor_of
 
+TIME_FORMAT: Final = (
+    "A time is ISO 8601 (2026-01-31T12:00:00Z) or seconds since 1970. A time without a zone is read as UTC. "
+    f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
+)
+UNKNOWN_REGIONS: Final = (
+    "If regions are simulated, an unknown region is an error. "
+    "On a real cluster it is only a warning, because a node with that region label may join later."
+)
+
+database_argument = argument("name", "The name of the database.")
 data_option = click.option(
-    "--data", "data_dir", type=click.Path(path_type=Path), default=None, help="Data directory (~/.raylite)."
-)
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
-timestamp_option = click.option(
-    "--timestamp",
+    "--data",
+    "data_dir",
+    type=click.Path(path_type=Path),
     default=None,
-    help="A past time, as 2026-01-31T12:00:00Z or seconds since 1970. No zone means UTC.",
+    metavar="DIR",
+    help="The data directory.  [default: $RAYLITE_DATA, or ~/.raylite]",
 )
-bookmark_option = click.option("--bookmark", default=None, help="A bookmark.")
-
-
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+timestamp_option = click.option(
+    "--timestamp", default=None, metavar="TIME", help=f"Use the database's state at this time. {TIME_FORMAT}"
+)
+bookmark_option = click.option(
+    "--bookmark",
+    default=None,
+    metavar="BOOKMARK",
+    help="Use the database's state at this bookmark. `raylite time-travel info` shows bookmarks.",
+)
+region_option = click.option(
+    "--region",
+    default=None,
+    metavar="REGION",
+    help=f"Act as a client in this region. {UNKNOWN_REGIONS}  [default: this node's region]",
+)
+create_option = click.option(
+    "--create/--no-create",
+    "create_it",
+    default=True,
+    show_default=True,
+    help="Whether to create the database if it does not exist.",
+)
 folder_option = click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("migrations"),
     show_default=True,
-    help="Where the migrations are.",
+    metavar="DIR",
+    help="The folder that holds the migration files.",
 )
 
 
-@click.group()
+@click.group(
+    cls=Group,
+    examples=[
+        'raylite migrations create shop "add orders"',
+        "raylite migrations list shop",
+        "raylite migrations apply shop",
+    ],
+)
 def migrations() -> None:
-    """Schema changes in numbered files, with the files and the table that wrangler uses."""
+    """Create, list and apply schema migrations.
+
+    A migration is a numbered SQL file. Each database records its applied migrations in the table d1_migrations. The
+    files and the table are compatible with `wrangler d1 migrations`.
+    """
 
 
-@migrations.command()
-@click.argument("name")
-@click.argument("message")
+@migrations.command(
+    examples=["# Creates migrations/0001_add_orders.sql", 'raylite migrations create shop "add orders"']
+)
+@argument("name", "The name of the database that the migration is for.")
+@argument("message", "A short description, which becomes part of the file name.")
 @folder_option
 @json_option
 def create(name: str, message: str, folder: Path, as_json: bool) -> None:
-    """Make an empty migration for the database NAME, to be filled in."""
+    """Create an empty migration file with the next number.
+
+    Write your SQL into the file, then run `raylite migrations apply`. This command does not connect to the
+    database.
+    """
     path = files.create(folder, message, datetime.now(UTC))
     output.show({"database": name, "created": str(path)}, as_json=as_json)
 
 
-@migrations.command(name="list")
-@click.argument("name")
+@migrations.command(name="list", examples=["raylite migrations list shop --folder db/migrations"])
+@database_argument
 @folder_option
 @data_option
 @json_option
 def list_(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None:
-    """List the migrations that the database NAME does not have."""
+    """List the migrations that have not been applied yet."""
     with CliSession.joined(data_dir) as session:
         names = [path.name for path in session.pending_migrations(name, folder)]
     output.names("pending", names, as_json=as_json)
 
 
-@migrations.command()
-@click.argument("name")
+@migrations.command(examples=["raylite migrations apply shop"])
+@database_argument
 @folder_option
 @data_option
 @json_option
 def apply(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None:
-    """Apply them in order, each in one transaction; the first that fails ends it, and those before it stay."""
+    """Apply the pending migrations in order.
+
+    Each migration runs in its own transaction. If a migration fails, it is rolled back and the command stops.
+    Earlier migrations stay applied.
+
+    The command applies files named like 0001_users.sql or 0001_users/migration.sql. It skips other SQL files in
+    subfolders with a warning.
+    """
     with CliSession.joined(data_dir) as session:
         output.names("applied", session.apply_migrations(name, folder), as_json=as_json)
 
@@ -85,25 +142,53 @@ def apply(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None
 DIFFERENT = 1
 
 
-@click.group(name="time-travel")
+@click.group(
+    name="time-travel",
+    cls=Group,
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
 def time_travel() -> None:
-    """Find the states that cold storage keeps of a database, and return to one."""
+    """Find or restore an earlier state of a database.
+
+    Cold storage keeps every state of a database for the retention period, which is 30 days unless you set `raylite
+    up --retention`. To read an earlier state without restoring it, use `raylite execute --at`.
+    """
 
 
-@time_travel.command(name="info")
-@click.argument("name")
+@time_travel.command(
+    name="info",
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel info shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@database_argument
 @timestamp_option
 @data_option
 @json_option
 def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
-    """Show the bookmark of now, or of a time, and how far back states are kept."""
+    """Show a bookmark and the earliest restore point.
+
+    A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
+    state at --timestamp. It also shows the oldest state that can still be restored.
+    """
     output.understood_time(timestamp)
     with CliSession.joined(data_dir) as session:
         output.show(session.time_travel_info(name, timestamp), as_json=as_json)
 
 
-@time_travel.command(name="restore")
-@click.argument("name")
+@time_travel.command(
+    name="restore",
+    examples=[
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+        "# Undo the restore with the undo bookmark that it printed",
+        'raylite time-travel restore shop --bookmark "$UNDO"',
+    ],
+)
+@database_argument
 @timestamp_option
 @bookmark_option
 @data_option
@@ -111,18 +196,28 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
 def time_travel_restore(
     name: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
 ) -> None:
-    """Make the database what it was; shows the bookmark that undoes it."""
+    """Restore a database to a timestamp or bookmark.
+
+    Give either --timestamp or --bookmark. The restore is one write that replaces the contents of the database, so
+    open sessions continue. The command prints an undo bookmark. Restore to that bookmark to undo the restore.
+    """
     moment = _moment(timestamp, bookmark)
     if moment is None:
-        raise click.UsageError("give either --timestamp or --bookmark")
+        raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
     with CliSession.joined(data_dir) as session:
         found = session.restore(name, moment)
         output.show({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
 
 
-@click.command()
-@click.argument("name")
-@click.argument("new")
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite fork shop shop-staging",
+        "raylite fork shop shop-january --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@argument("name", "The name of the database to copy.")
+@argument("new", "The name of the new database.")
 @timestamp_option
 @bookmark_option
 @data_option
@@ -130,18 +225,29 @@ def time_travel_restore(
 def fork(
     name: str, new: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
 ) -> None:
-    """Create a database NEW that begins as NAME is, or was; what cold storage has is not copied."""
+    """Copy a database, as it is now or as it was earlier.
+
+    The fork starts from the current state of NAME, unless you give --timestamp or --bookmark. Later writes to
+    either database do not affect the other. The fork shares the existing objects of NAME in cold storage instead of
+    copying them.
+    """
     moment = _moment(timestamp, bookmark)
     with CliSession.joined(data_dir) as session:
         output.info(session.fork(name, new, moment), as_json=as_json)
 
 
-@click.command()
-@click.argument("name")
+@click.command(cls=Command, examples=["raylite verify shop"])
+@database_argument
 @data_option
 @json_option
 def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Restore a database from cold storage alone, and compare it with the one that is served."""
+    """Check that cold storage can restore a database.
+
+    The command builds a temporary copy of the database from cold storage alone, and compares the copy with the live
+    database page by page. The primary's node needs free disk space for two copies of the database.
+
+    Exits with status 1 if the copies differ or either is corrupt.
+    """
     with CliSession.joined(data_dir) as session:
         found = session.verify(name)
         output.show(msgspec.structs.asdict(found), as_json=as_json)
@@ -150,32 +256,51 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
 
 def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
     if timestamp and bookmark:
-        raise click.UsageError("give either --timestamp or --bookmark")
+        raise click.UsageError("--timestamp and --bookmark cannot be used together.")
     moment = bookmark if timestamp is None else timestamp
     output.understood_time(moment)
     return moment
 
 
-@click.command()
-@click.argument("name")
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite export shop --output shop.sql",
+        "raylite export shop --output shop.db",
+        "raylite export shop --output orders.sql --table orders --no-schema",
+        "raylite export shop --output - | gzip > shop.sql.gz",
+    ],
+)
+@database_argument
 @click.option(
     "--output",
     "path",
     required=True,
     type=OUTPUT,
-    help="The file to write, or - for standard output.",
+    help="The file to write, or - for standard output. Pipes and symbolic links work. "
+    "A pipe needs free space for a temporary copy in $TMPDIR.",
 )
 @click.option(
     "--format",
     "kind",
     type=click.Choice([kind.value for kind in Kind], case_sensitive=False),
     default=None,
-    help="sql or sqlite; by default sqlite for .db, .sqlite and .sqlite3, else sql.",
+    help="Write SQL statements or a SQLite file.  [default: chosen by the file name]",
 )
-@click.option("--table", "tables", multiple=True, help="Only this table; may be repeated.")
-@click.option("--no-schema", is_flag=True, help="Rows only.")
-@click.option("--no-data", is_flag=True, help="Tables, indexes, triggers and views only.")
-@click.option("--region", default=None, help="Region to call from.")
+@click.option(
+    "--table",
+    "tables",
+    multiple=True,
+    metavar="TABLE",
+    help="Export only this table. Repeat the option for more tables. SQL exports only.  [default: all tables]",
+)
+@click.option("--no-schema", is_flag=True, help="Export only the rows. SQL exports only.")
+@click.option(
+    "--no-data",
+    is_flag=True,
+    help="Export only the definitions of tables, indexes, triggers and views. SQL exports only.",
+)
+@region_option
 @data_option
 @json_option
 def export(
@@ -189,7 +314,15 @@ def export(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Write a database into a file of SQL, or a SQLite file."""
+    """Export a database as SQL or as a SQLite file.
+
+    The export is one consistent state that includes every write acknowledged before the command started. Writes
+    continue during the export. A SQL export has the same form as a Cloudflare D1 export.
+
+    Without --format, the file name selects the format. A name that ends in .db, .db3, .s3db, .sl3, .sqlite or
+    .sqlite3 gives a SQLite file. A name that implies another format, such as .csv, .json, .parquet or .gz, is
+    refused. Any other name gives SQL.
+    """
     with CliSession.joined(data_dir) as session:
         found = session.export(name, path, kind, Selection(tables, not no_schema, not no_data), region)
     # The summary must not end up in the exported data.
@@ -197,20 +330,33 @@ def export(
         output.show(msgspec.structs.asdict(found), as_json=as_json)
 
 
-@click.command(name="import")
-@click.argument("name")
+@click.command(
+    name="import",
+    cls=Command,
+    examples=[
+        "raylite import shop --file shop.sql",
+        "raylite import shop-copy --file shop.db",
+        "zcat shop.sql.gz | raylite import shop --file -",
+    ],
+)
+@database_argument
 @click.option(
     "--file",
     "path",
     required=True,
     type=INPUT,
-    help="The file to apply, or - for standard input.",
+    help="The file to import, or - for standard input. Pipes and symbolic links work. "
+    "A pipe needs free space for a temporary copy in $TMPDIR.",
 )
-@click.option("--create/--no-create", "create_it", default=True, help="Create the database if there is none.")
+@create_option
 @data_option
 @json_option
 def import_(name: str, path: Path, create_it: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Apply a file of SQL, or a SQLite file, in one transaction: all of it or nothing."""
+    """Import a file of SQL, or a SQLite file.
+
+    The import runs in one transaction, so either the whole file is applied or none of it. Dumps from sqlite3 and
+    from Cloudflare D1 are accepted. A SQLite file can be imported only into a database that has no tables.
+    """
     with CliSession.joined(data_dir) as session:
         found = session.import_file(name, path, create=create_it)
         output.show(msgspec.structs.asdict(found), as_json=as_json)

@@ -11,7 +11,8 @@ from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
 from raylite.policies.tokens import Scope, Token
 from raylite.router.cli import output
-from raylite.router.cli.commands import data_option, json_option
+from raylite.router.cli.commands import UNKNOWN_REGIONS, data_option, json_option
+from raylite.router.cli.help import Command, Group, argument
 from raylite.router.cli.progress import steps
 from raylite.router.cli.session import CliSession
 from raylite.router.client.background import background
@@ -21,18 +22,55 @@ from raylite.router.gateway import gateway, tokens
 _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
 
-@click.command()
-@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen at.")
-@click.option("--port", type=click.IntRange(1, 65535), default=limits.HTTP_PORT, show_default=True)
-@click.option("--region", default="", help="Region from which databases are asked; the node's unless given.")
-@click.option("--tls-cert", "certificate", type=_pem, help="Certificate, PEM; the same path on each node.")
-@click.option("--tls-key", "private_key", type=_pem, help="Its private key, PEM.")
-@click.option(
-    "--rate", type=click.FloatRange(0), default=0.0, help="Requests a second for each caller; 0: any."
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite serve",
+        "raylite serve --host 0.0.0.0 --tls-cert cert.pem --tls-key key.pem",
+        "raylite serve --stop",
+    ],
 )
-@click.option("--insecure", is_flag=True, help="Ask for no token: on loopback only.")
-@click.option("--every-node", is_flag=True, help="On every node that lives now, not only on this one.")
-@click.option("--stop", is_flag=True, help="End what listens at this port, once it has answered.")
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65535),
+    default=limits.HTTP_PORT,
+    show_default=True,
+    metavar="PORT",
+    help="The port to listen on.",
+)
+@click.option(
+    "--region",
+    default="",
+    metavar="REGION",
+    help=f"The region in which the gateway acts as a client. {UNKNOWN_REGIONS}  [default: the node's region]",
+)
+@click.option(
+    "--tls-cert",
+    "certificate",
+    type=_pem,
+    help="Serve HTTPS with this PEM certificate. The file must have the same path on every node that runs a gateway.",
+)
+@click.option("--tls-key", "private_key", type=_pem, help="The PEM private key that belongs to --tls-cert.")
+@click.option(
+    "--rate",
+    type=click.FloatRange(0),
+    default=0.0,
+    show_default=True,
+    metavar="N",
+    help="Limit each caller to N requests per second. 0 means no limit.",
+)
+@click.option(
+    "--insecure", is_flag=True, help="Accept requests without a token. --host must be a loopback address."
+)
+@click.option(
+    "--every-node",
+    is_flag=True,
+    help="Start or stop a gateway on every live node, instead of only on this node.",
+)
+@click.option("--stop", is_flag=True, help="Stop the gateway on --port after its in-flight requests finish.")
 @data_option
 @json_option
 def serve(
@@ -48,9 +86,13 @@ def serve(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Answer D1's protocols over HTTP, from this node; it goes on when this command has ended."""
+    """Start or stop the D1-compatible HTTP API.
+
+    The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
+    running in the background after the command exits. Requests need a token from `raylite token create`.
+    """
     if bool(certificate) != bool(private_key):
-        raise click.UsageError("give both --tls-cert and --tls-key, or neither")
+        raise click.UsageError("--tls-cert and --tls-key must be used together.")
     listen = Listen(host, port, region, certificate or "", private_key or "", insecure, rate)
     with CliSession.joined(data_dir):
         if stop:
@@ -62,48 +104,82 @@ def serve(
 
 def serve_at(listen: Listen, *, every_node: bool = False) -> list[str]:
     """The URLs where it is served then; this process must have joined the system."""
-    with steps(f"Serving at port {listen.port}"):
+    with steps(f"Starting the HTTP API on port {listen.port}"):
         return background.run(gateway.serve(listen, every_node=every_node))
 
 
-@click.group()
-def token() -> None:
-    """Who may use the HTTP API."""
-
-
-@token.command()
-@click.argument("name")
-@click.option(
-    "--scope", type=click.Choice(list(map(str, Scope))), required=True, help="What its holder may do."
+@click.group(
+    cls=Group,
+    examples=["raylite token create app --scope write", "raylite token list", "raylite token revoke app"],
 )
-@click.option("--database", default="", help="The only database that it is for; all unless given.")
-@click.option("--days", type=click.FloatRange(0), default=0.0, help="Until it expires; 0: never.")
+def token() -> None:
+    """Manage access tokens for the HTTP API.
+
+    An HTTP client sends its token in the header `Authorization: Bearer TOKEN`.
+    """
+
+
+@token.command(
+    definitions={
+        "Scopes": {
+            "read": "List, inspect and export databases, and run queries that do not write.",
+            "write": "Everything in `read`, and run queries that write.",
+            "admin": "Everything in `write`, and create, configure, restore, import into and delete databases.",
+        }
+    },
+    examples=["raylite token create app --scope write --database shop --days 90"],
+)
+@argument("name", "A unique name for the token, such as the name of its user.")
+@click.option(
+    "--scope", type=click.Choice(list(map(str, Scope))), required=True, help="What the token permits."
+)
+@click.option(
+    "--database",
+    default="",
+    metavar="NAME",
+    help="Restrict the token to this database.  [default: all databases]",
+)
+@click.option(
+    "--days",
+    type=click.FloatRange(0),
+    default=0.0,
+    show_default=True,
+    metavar="DAYS",
+    help="The number of days until the token expires. 0 means that it never expires.",
+)
 @data_option
 @json_option
 def create(name: str, scope: str, database: str, days: float, data_dir: Path | None, as_json: bool) -> None:
-    """Make a token, and show it this once."""
+    """Create a token and print it.
+
+    Save the printed token. raylite stores only a hash of the token and cannot show it again.
+    """
     with CliSession.joined(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
         output.show(_facts(made, {made.database_id: database}) | {"token": text}, as_json=as_json)
 
 
-@token.command(name="list")
+@token.command(name="list", examples=["raylite token list"])
 @data_option
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
-    """List tokens, without their secrets."""
+    """List all tokens, without their secrets."""
     with CliSession.joined(data_dir) as session:
         found = background.run(tokens.all_tokens())
         names = {one.database_id: one.name for one in session.databases()}
         output.table([_facts(one, names) for one in found], as_json=as_json)
 
 
-@token.command()
-@click.argument("name")
+@token.command(examples=["raylite token revoke app"])
+@argument("name", "The name of the token, as shown by `raylite token list`.")
 @data_option
 @json_option
 def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """End a token; gateways refuse it within a moment."""
+    """Revoke a token.
+
+    Gateways reject the token within about 2 seconds. A gateway that cannot reach the registry accepts the token
+    until the connection is restored.
+    """
     with CliSession.joined(data_dir):
         background.run(tokens.revoke(name))
         output.show({"revoked": name}, as_json=as_json)

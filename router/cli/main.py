@@ -1,10 +1,10 @@
-"""The command line, `raylite`. Exit status: 0 done, 1 a violation or an error of the system, 2 wrong use, 3 refused."""
+"""The command line, `raylite`. The docstrings of the commands are their `--help` and the manual's reference."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import cast
+from typing import Final, cast
 
 import click
 import msgspec
@@ -17,30 +17,65 @@ from raylite.router.cli import cluster, output
 from raylite.router.cli.backup import back_up
 from raylite.router.cli.backup import restore as restored
 from raylite.router.cli.commands import (
+    TIME_FORMAT,
+    UNKNOWN_REGIONS,
+    create_option,
     data_option,
+    database_argument,
     export,
     fork,
     import_,
     json_option,
     migrations,
+    region_option,
     time_travel,
     verify,
 )
 from raylite.router.cli.demo import run as run_demo
 from raylite.router.cli.files import INPUT, read_sql
+from raylite.router.cli.help import Group, argument
 from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
 from raylite.router.cli.resolve import resolve
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.simulate import simulate
-from raylite.router.cli.top import watch
+from raylite.router.cli.top import LOAD_COLUMNS, watch
+from raylite.router.cli.wording import counted
 
 FAILED = 1
 REFUSED = 3
 
+SECTIONS: Final = {
+    "Start and stop": ("up", "down", "demo"),
+    "Databases": ("create", "list", "info", "execute", "migrations", "delete", "undelete"),
+    "Import and export": ("import", "export"),
+    "Time travel and backups": ("time-travel", "fork", "backup", "restore", "verify"),
+    "Monitoring": ("status", "top", "ui", "queries", "cancel", "insights"),
+    "Repair": ("recover", "resolve", "replace-follower", "rebalance"),
+    "HTTP API": ("serve", "token"),
+    "Development": ("simulate",),
+}
+EXIT_STATUSES: Final = {
+    "0": "The command succeeded.",
+    str(FAILED): "The command failed, or a check found a problem. "
+    "The error message says whether a write can have taken effect.",
+    "2": "The command was used incorrectly, for example with an unknown option.",
+    str(REFUSED): "The request was invalid, for example because of a SQL error or an unknown database. "
+    "A retry fails in the same way.",
+}
 
-class Group(click.Group):
+regions_option = click.option(
+    "--regions",
+    default="",
+    metavar="REGIONS",
+    help="Comma-separated regions to simulate on this node.  "
+    "[default: enam,weur,apac; with RAY_ADDRESS, the region labels of the nodes]",
+)
+wan_option = click.option("--wan", is_flag=True, help="Add realistic network delays between regions.")
+
+
+class RootGroup(Group):
     """Turns raylite's errors into a line on standard error and an exit status."""
 
     def invoke(self, ctx: click.Context) -> object:
@@ -52,34 +87,66 @@ class Group(click.Group):
             sys.exit(REFUSED if isinstance(error, Invalid) else FAILED)
 
 
-@click.group(cls=Group, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=RootGroup,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    sections=SECTIONS,
+    definitions={"Exit status": EXIT_STATUSES},
+    examples=[
+        "raylite up",
+        'raylite execute shop --command "CREATE TABLE orders (item TEXT)"',
+        "raylite status",
+        "raylite down",
+    ],
+)
 @click.version_option(package_name="raylite")
 def main() -> None:
-    """SQLite databases on a Ray cluster: quorum durability, near read replicas, sequentially consistent sessions."""
+    """Run replicated SQLite databases on a Ray cluster.
+
+    Start with `raylite up`. Run `raylite COMMAND --help` for the options and examples of a command.
+
+    Most commands accept --json to print JSON, and --data DIR to use a data directory other than ~/.raylite.
+    """
 
 
-@main.command()
-@click.option(
-    "--regions", default="", help="Regions to simulate on this node, with commas between (enam,weur,apac)."
+@main.command(
+    examples=[
+        "raylite up",
+        "raylite up --regions enam,weur --wan --http 8787",
+        "# Use an existing Ray cluster",
+        "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
+    ]
 )
-@click.option("--wan", is_flag=True, help="Delay messages between regions by realistic round trips.")
+@regions_option
+@wan_option
 @click.option(
-    "--cold", default="", help="Cold storage: a folder, an s3://, gs:// or az:// URL, or off (DATA/cold)."
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The cold storage, which holds snapshots and logs for time travel and recovery. "
+    "Give a folder that every node can access, an s3://, gs:// or az:// URL, or `off`.  "
+    "[default: the previous setting, or the folder `cold` in the data directory]",
 )
 @click.option(
     "--hibernate",
     default=limits.HIBERNATE_SECONDS,
     show_default=True,
-    help="Seconds until a database that nobody uses has no processes any more; 0: never.",
+    metavar="SECONDS",
+    help="Stop a database's processes after this many seconds without a query. "
+    "The next query wakes the database. 0 disables hibernation.",
 )
 @click.option(
     "--retention",
     default=0.0,
     metavar="DAYS",
-    help="Days for which every state can be restored (as at the last start, at first 30).",
+    help="Days of history to keep for time travel and undelete.  [default: the previous setting, or 30]",
 )
 @click.option(
-    "--http", "port", type=click.IntRange(1, 65535), help="Also serve D1's protocols at 127.0.0.1:PORT."
+    "--http",
+    "port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
 )
 @data_option
 @json_option
@@ -93,28 +160,56 @@ def up(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Start raylite here, or add it to the Ray cluster that RAY_ADDRESS names."""
+    """Start raylite in the background.
+
+    The command starts a private Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
+    the command adds raylite to that Ray cluster instead. Existing databases in the data directory are opened again.
+
+    The output shows the Ray cluster's address. For a private head node, it also shows the URL of Ray's dashboard
+    and Ray's authentication token.
+
+    If raylite is already running, its settings do not change, and only --http takes effect.
+    """
     found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan)
     if port is not None:
         with CliSession.joined(data_dir):
             found["http"] = serve_at(Listen("127.0.0.1", port, ""))[0]
+    if not as_json and not found["started"]:
+        found["started"] = "no (raylite is already running and keeps its settings)"
     output.show(found, as_json=as_json)
 
 
-@main.command()
-@click.argument("name", default="")
-@click.option("--cold", default="", help="Cold storage that has what is left, as for `up` (DATA/cold).")
-@click.option("--regions", default="", help="As for `up`.")
-@click.option("--wan", is_flag=True, help="As for `up`.")
+@main.command(
+    examples=[
+        "# Rebuild all databases in an empty data directory",
+        "raylite recover --cold s3://bucket/prefix --data ./recovered",
+        "# Rebuild one database while raylite is running",
+        "raylite recover shop --gone follower:2,follower:3,follower:4",
+    ]
+)
+@argument("name", "The database to rebuild. Omit the name to rebuild all databases.", default="")
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The cold storage to rebuild from: a folder, or an s3://, gs:// or az:// URL.  "
+    "[default: the previous setting, or the folder `cold` in the data directory]",
+)
+@regions_option
+@wan_option
 @click.option(
     "--discard-followers",
     "discarded",
     default="",
     metavar="SYSTEM",
-    help="Move aside what the nodes still have of the system of this id.",
+    help="Proceed even though some nodes still hold journals of the old system. "
+    "SYSTEM is the system id from the error message. The journals are moved aside, not deleted.",
 )
 @click.option(
-    "--gone", default="", metavar="FOLLOWERS", help="With NAME: those that are lost for good, with commas."
+    "--gone",
+    default="",
+    metavar="FOLLOWERS",
+    help="Comma-separated followers that are permanently lost. Requires NAME.",
 )
 @data_option
 @json_option
@@ -128,29 +223,45 @@ def recover(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Rebuild a system of which only cold storage is left, and say up to which bookmark each database was.
+    """Rebuild databases after their followers' disks are lost.
 
-    With NAME only that database, which has lost three of its followers, in a system that runs.
+    Without NAME, the command starts a new system from cold storage alone. Make sure that the old system is not
+    running. Writes that had not been uploaded to cold storage are lost.
+
+    With NAME, the command rebuilds one database that has lost three of its five followers, while raylite is
+    running. It uses cold storage and the longest remaining log. Writes that are in neither are lost. --cold,
+    --regions, --wan and --discard-followers do not apply.
+
+    The output shows the bookmark and the time up to which each database was rebuilt. See
+    docs/operations/recovery.md.
     """
     if not name:
         if gone:
-            raise click.UsageError("--gone needs the NAME of a database.")
+            raise click.UsageError("--gone requires the NAME of a database.")
         output.recovered(cluster.recover(data_dir, regions, cold, discarded, wan=wan), as_json=as_json)
         return
     if cold or regions or wan or discarded:
-        raise click.UsageError("With the NAME of a database there is no other option than --gone.")
+        raise click.UsageError(
+            "--cold, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
+        )
     with CliSession.joined(data_dir) as session:
         output.rebuilt(session.recover(name, gone.split(",") if gone else ()), as_json=as_json)
 
 
-@main.command()
-@click.argument("place")
+@main.command(examples=["raylite backup /mnt/backups/raylite", "raylite backup s3://backups/raylite"])
+@argument(
+    "place", "Where to store the backup: a folder, or an s3://, gs:// or az:// URL.", metavar="LOCATION"
+)
 @data_option
 @json_option
 def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
-    """Copy cold storage to PLACE, a folder or URL, and restore every database from there to see that it works.
+    """Back up all databases and verify the backup.
 
-    Called again, it copies what is new. Ends with 1 if a database is not whole there.
+    The command copies cold storage to LOCATION. The backup includes every write acknowledged before the command
+    started, and the history for time travel. Later backups to the same location copy only new data.
+
+    The command then test-restores every database from the backup. This step needs free space for the largest
+    database in the data directory. Exits with status 1 if a database is incomplete or corrupt in the backup.
     """
     with CliSession.joined(data_dir):
         found = back_up(place, data_dir)
@@ -159,34 +270,65 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
         raise SystemExit(FAILED)
 
 
-@main.command()
-@click.argument("place")
-@click.option("--cold", default="", help="Cold storage of the new system, as for `up` (DATA/cold).")
-@click.option("--regions", default="", help="As for `up`.")
-@click.option("--wan", is_flag=True, help="As for `up`.")
+@main.command(examples=["raylite restore s3://backups/raylite --data ./restored"])
+@argument("place", "The folder or URL that was given to `raylite backup`.", metavar="LOCATION")
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The cold storage of the new system: a folder, or an s3://, gs:// or az:// URL.  "
+    "[default: the folder `cold` in the data directory]",
+)
+@regions_option
+@wan_option
 @data_option
 @json_option
 def restore(place: str, cold: str, regions: str, wan: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Start a new system with all that a backup at PLACE has, in an empty data directory. The backup stays as it is."""
+    """Start a new system from a backup.
+
+    The command copies the backup into the new system's cold storage and starts raylite with all databases of the
+    backup. The data directory must be empty. The backup is not modified.
+
+    To return one database to an earlier state, use `raylite time-travel restore`.
+    """
     output.recovered(restored(place, data_dir, regions, cold, wan=wan), as_json=as_json)
 
 
-@main.command()
+@main.command(
+    examples=["raylite down", "# On your own Ray cluster", "RAY_ADDRESS=auto raylite down && ray stop"]
+)
 @data_option
 @json_option
 def down(data_dir: Path | None, as_json: bool) -> None:
-    """Upload to cold storage, then stop what `up` started. Data is kept."""
+    """Stop raylite and keep all data.
+
+    The command uploads all acknowledged writes to cold storage. It then stops the processes that `raylite up`
+    started. If the upload fails, the processes are still stopped and the exit status is 1. The writes remain in the
+    data directory, and the next start uploads them.
+
+    On a Ray cluster that `raylite up` did not start, the command only uploads. raylite then runs until you stop
+    Ray.
+    """
     found = cluster.down(data_dir)
     if not as_json:
-        found["ended"] = f"{len(cast('list[int]', found['ended']))} processes"
+        found["ended"] = counted(len(cast("list[int]", found["ended"])), "process", "processes")
     output.show(found, as_json=as_json)
 
 
-@main.command()
+@main.command(
+    definitions={"Columns": output.ACTOR_COLUMNS},
+    examples=["raylite status", "raylite status --json | jq .tolerated_nodes"],
+)
 @data_option
 @json_option
 def status(data_dir: Path | None, as_json: bool) -> None:
-    """Show what is wrong, every actor, and how many nodes may be lost. Ends with 1 if anything is wrong."""
+    """Show problems, all actors and the fault tolerance.
+
+    The fault tolerance is the number of nodes that can be lost without losing committed data. In a wide terminal,
+    the table also shows each actor's node and uptime, and each database's size.
+
+    Exits with status 1 if an actor does not respond or reports a problem.
+    """
     with CliSession.joined(data_dir) as session:
         found = session.system()
         output.system(found, as_json=as_json)
@@ -194,61 +336,138 @@ def status(data_dir: Path | None, as_json: bool) -> None:
         raise SystemExit(1)
 
 
-@main.command()
-@click.option("--every", default=2.0, type=click.FloatRange(0.2), help="Seconds between two looks.")
+@main.command(
+    definitions={"Columns": LOAD_COLUMNS}, examples=["raylite top", "raylite top --every 10 > load.txt"]
+)
+@click.option(
+    "--every",
+    default=2.0,
+    type=click.FloatRange(0.2),
+    show_default=True,
+    metavar="SECONDS",
+    help="The refresh interval.",
+)
 @data_option
 def top(every: float, data_dir: Path | None) -> None:
-    """Show what each database does, the busiest first, until Ctrl-C; without a terminal, once."""
+    """Watch the load and problems of all databases.
+
+    The busiest database is listed first. Press Ctrl-C to quit. If standard output is not a terminal, the command
+    prints one report and exits.
+
+    In-process reads (a client reading a replica on its own node) are not counted, so clients can run many more
+    queries than shown.
+    """
     with CliSession.joined(data_dir) as session:
         watch(session.system, every)
 
 
-@main.command()
-@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen at.")
+@main.command(examples=["raylite ui", "raylite ui --port 0"])
 @click.option(
-    "--port", type=click.IntRange(0, 65535), default=8321, show_default=True, help="0: any that is free."
+    "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=8321,
+    show_default=True,
+    metavar="PORT",
+    help="The port to listen on. 0 selects a free port.",
 )
 @data_option
 def ui(host: str, port: int, data_dir: Path | None) -> None:
-    """Serve a page that shows what databases do, and works with them, until Ctrl-C."""
+    """Serve a web page to monitor and query databases.
+
+    The page shows load, problems and expensive queries. You can also use it to browse and edit tables, run SQL, and
+    fork or restore a database. Open the URL that the command prints, and press Ctrl-C to stop the server.
+
+    The URL contains an access key that gives full access to all databases. The page has no TLS, so use an SSH
+    tunnel for remote access.
+
+    The page needs extra packages. Install them with `pip install '.[ui]'` in a clone of the raylite repository.
+    """
     try:
         from raylite.router.cli.ui.serving import serve as serve_pages  # noqa: PLC0415 - only here it is needed
     except ModuleNotFoundError as error:
         raise click.ClickException(
-            f"{error}. Install what the page needs: pip install 'raylite[ui]'"
+            f"The web page needs a package that is not installed ({error.name}). "
+            "In a clone of the raylite repository, run: pip install '.[ui]'"
         ) from None
     with CliSession.joined(data_dir) as session:
-        serve_pages(session, host, port, lambda address: click.echo(f"Open {address}", err=True))
+        serve_pages(
+            session,
+            host,
+            port,
+            lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
+        )
 
 
-@main.command()
+@main.command(examples=["raylite rebalance"])
 @data_option
 @json_option
 def rebalance(data_dir: Path | None, as_json: bool) -> None:
-    """Move durability followers that share a node to nodes that came later; writes go on."""
+    """Spread each database's followers over the nodes.
+
+    A database keeps its five durability followers when nodes join the cluster. A database that was created on a
+    single node therefore depends on that node until you run this command. Writes continue while the followers are
+    moved.
+    """
     with CliSession.joined(data_dir) as session:
         output.replaced(session.rebalance(), as_json=as_json)
 
 
-@main.command(name="replace-follower")
-@click.argument("follower")
-@click.option("--with", "other", default="", help="Who takes its place; else the placement policy chooses.")
+@main.command(
+    name="replace-follower",
+    examples=["raylite replace-follower follower:3", "raylite replace-follower follower:3 --with follower:5"],
+)
+@argument("follower", "The follower to replace, as named by `raylite status`.")
+@click.option(
+    "--with",
+    "other",
+    default="",
+    metavar="FOLLOWER",
+    help="The follower to use as the replacement.  [default: chosen by raylite]",
+)
 @data_option
 @json_option
 def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: bool) -> None:
-    """Put another follower in the place of one that is gone for good, in all databases; writes go on."""
+    """Replace a durability follower in all databases.
+
+    Use this command when a follower is permanently lost, or before you remove its node. Writes continue during the
+    replacement.
+
+    raylite replaces a follower automatically after the follower has not responded for ten minutes.
+    """
     with CliSession.joined(data_dir) as session:
         output.replaced(session.replace_follower(follower, other), as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
-@click.option("--location", default="", help="Region for the primary.")
-@click.option("--replication", default="auto", help="auto, disabled, or regions with commas between.")
+@main.command(
+    examples=["raylite create shop", "raylite create orders --location weur --replication weur,apac"]
+)
+@argument(
+    "name",
+    f"The name of the new database: up to {limits.NAME_CHARACTERS} letters, digits, hyphens and underscores, "
+    "starting with a letter or digit.",
+)
+@click.option(
+    "--location",
+    default="",
+    metavar="REGION",
+    help="The region for the primary. If that region has no node, the nearest region with a node is used.  "
+    "[default: this node's region]",
+)
+@click.option(
+    "--replication",
+    default="auto",
+    show_default=True,
+    metavar="VALUE",
+    help="Where to run read replicas: in every region that has a node (`auto`), nowhere (`disabled`), "
+    f"or in a comma-separated list of regions. {UNKNOWN_REGIONS}",
+)
 @data_option
 @json_option
 def create(name: str, location: str, replication: str, data_dir: Path | None, as_json: bool) -> None:
-    """Create a database."""
+    """Create an empty database."""
     with CliSession.joined(data_dir) as session:
         entry = session.create(name, location, replication)
         output.databases([entry], as_json=as_json)
@@ -256,102 +475,196 @@ def create(name: str, location: str, replication: str, data_dir: Path | None, as
         output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 
 
-@main.command(name="list")
+@main.command(
+    name="list",
+    definitions={
+        "Columns": {
+            "primary": "The region of the primary.",
+            "replicas": "The regions that have a read replica.",
+            "hibernating": "Whether the database's processes are stopped until its next query.",
+        }
+    },
+    examples=["raylite list", "raylite list --json | jq -r '.[].name'"],
+)
 @data_option
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
-    """List databases."""
+    """List all databases."""
     with CliSession.joined(data_dir) as session:
         output.databases(session.databases(), as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
+@main.command(definitions={"Columns": output.ACTOR_COLUMNS}, examples=["raylite info shop"])
+@database_argument
 @data_option
 @json_option
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Show one database: where it is, its size, and how far each copy is."""
+    """Show a database's regions, size and replication lag.
+
+    The table has one row for the primary and one for each replica. The command does not wake a hibernating
+    database.
+    """
     with CliSession.joined(data_dir) as session:
         output.info(session.info(name), as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
-@click.option("--sort-by", type=click.Choice(MEASURES), default="ms", show_default=True, help="The measure.")
-@click.option("--count", type=click.IntRange(1), default=10, show_default=True, help="How many texts.")
+@main.command(
+    definitions={
+        "Measures": {
+            "ms": "The total time that SQLite spent on all runs of the query.",
+            "runs": "The number of runs.",
+            "slowest_ms": "The time of the slowest run.",
+            "rows_read": "The estimated number of rows that all runs read.",
+            "rows_written": "The number of rows that all runs wrote.",
+            "returned": "The number of rows that all runs returned.",
+        }
+    },
+    examples=["raylite insights shop", "raylite insights shop --sort-by runs --count 5"],
+)
+@database_argument
+@click.option(
+    "--sort-by",
+    type=click.Choice(MEASURES),
+    default="ms",
+    show_default=True,
+    metavar="MEASURE",
+    help="The measure to rank queries by. The measures are listed below.",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    metavar="N",
+    help="The number of queries to show.",
+)
 @data_option
 @json_option
 def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
-    """Show what a database has been asked, what it cost, and what reads whole tables.
+    """Show the most expensive queries and suggest indexes.
 
-    Texts that differ in their values alone are one. It is what the database's copies have answered since their
-    processes began. Reads that sessions make in their own process are not among it.
+    Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows
+    that step of the query plan, and an index if SQLite would use one.
+
+    The figures cover the primary and all replicas since their processes started. In-process reads (a client reading
+    a replica on its own node) are not counted.
     """
     with CliSession.joined(data_dir):
         output.insights(found_insights(name, sort_by, count), as_json=as_json)
 
 
-@main.command()
+@main.command(examples=["raylite queries"])
 @data_option
 @json_option
 def queries(data_dir: Path | None, as_json: bool) -> None:
-    """Show the queries that are under way, the longest first."""
+    """List the running queries, longest-running first.
+
+    The list covers all databases and includes open transactions. To stop a query, pass its id to `raylite cancel`.
+    """
     with CliSession.joined(data_dir) as session:
         output.queries(session.queries(), as_json=as_json)
 
 
-@main.command()
-@click.argument("query", metavar="ID")
+@main.command(examples=["raylite cancel 5f3a9c01"])
+@argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
 @data_option
 @json_option
 def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
-    """End a query by the id that `raylite queries` shows; what it has written is taken back."""
+    """Cancel a running query and roll back its writes.
+
+    The client that sent the query receives the error `Cancelled`.
+    """
     try:
         number = int(query, 16)
     except ValueError:
-        raise click.UsageError(f"{query!r} is no query's id. `raylite queries` shows them.") from None
+        raise click.UsageError(
+            f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
+        ) from None
     with CliSession.joined(data_dir) as session:
         output.queries([session.cancel(number)], as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@main.command(examples=["raylite delete shop", "raylite delete shop --yes"])
+@database_argument
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @data_option
 @json_option
 def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Delete a database with all its data."""
+    """Delete a database and all its data.
+
+    If cold storage is on, `raylite undelete` can bring the database back during the retention period.
+    """
     if not yes:
-        click.confirm(f"Delete {name} with all its data?", abort=True, err=True)
+        click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
     with CliSession.joined(data_dir) as session:
         session.delete(name)
         output.show({"deleted": name}, as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
-@click.option("--as", "new_name", default="", help="Another name, if that is taken by now.")
+@main.command(examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
+@argument("name", "The name or id of the deleted database.")
+@click.option(
+    "--as",
+    "new_name",
+    default="",
+    metavar="NEW",
+    help="Give the database this name. Required if another database now has the old name.",
+)
 @data_option
 @json_option
 def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Bring a deleted database back, by its name or id, while cold storage keeps it."""
+    """Bring back a deleted database from cold storage.
+
+    The database returns with the data that it had when it was deleted, and gets a new id. Cold storage keeps a
+    deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
+    """
     with CliSession.joined(data_dir) as session:
         output.databases([session.undelete(name, new_name)], as_json=as_json)
 
 
-@main.command()
-@click.argument("name")
-@click.option("--command", "sql", help="SQL to run.")
-@click.option("--file", "path", type=INPUT, help="A file of SQL, or - for standard input.")
+@main.command(
+    definitions={
+        "Values of --session": {
+            "first-unconstrained": "A read can go to any replica, so it can miss recent writes.",
+            "first-primary": "The first query goes to the primary, so it sees every acknowledged write.",
+            "always-primary": "Every query goes to the primary.",
+            "a bookmark": "The query sees at least the state at that bookmark.",
+        }
+    },
+    examples=[
+        'raylite execute shop --command "SELECT * FROM orders"',
+        "raylite execute shop --file schema.sql",
+        "# Read from the replica in weur",
+        "raylite execute shop --region weur --session first-unconstrained \\",
+        '    --command "SELECT * FROM orders"',
+        "# Read an earlier state",
+        'raylite execute shop --at 2026-01-31T12:00Z --command "SELECT * FROM orders"',
+    ],
+)
+@database_argument
+@click.option("--command", "sql", metavar="SQL", help="The SQL to run.")
+@click.option(
+    "--file",
+    "path",
+    type=INPUT,
+    help="A UTF-8 file of SQL to run, or - for standard input. Pipes and symbolic links work.",
+)
 @click.option(
     "--session",
     "constraint",
     default=None,
-    help="first-unconstrained, first-primary, always-primary, or a bookmark; prints the bookmark to hand on.",
+    metavar="VALUE",
+    help="Run one statement in a session, and print the session's bookmark. The values are listed below.",
 )
-@click.option("--at", "moment", default=None, help="Read the state at a bookmark or a time.")
-@click.option("--region", default=None, help="Region to call from.")
-@click.option("--create/--no-create", "create_it", default=True, help="Create the database if there is none.")
+@click.option(
+    "--at",
+    "moment",
+    default=None,
+    metavar="BOOKMARK|TIME",
+    help=f"Run one read-only statement on an earlier state of the database. {TIME_FORMAT}",
+)
+@region_option
+@create_option
 @data_option
 @json_option
 def execute(
@@ -365,11 +678,21 @@ def execute(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Run SQL on a database, which is created if it does not exist."""
+    """Run SQL on a database.
+
+    Give the SQL with either --command or --file. The database is created if it does not exist, unless you give
+    --no-create or --at.
+
+    By default the statements run on the primary, and each statement is committed separately. If a statement fails,
+    the earlier statements stay committed. To apply a file in one transaction, use `raylite import`.
+
+    If result columns share a name, the table shows all of them. With --json, "results" holds only the last of these
+    columns, and the extra keys "columns" and "rows" hold all of them.
+    """
     if (sql is None) == (path is None):
-        raise click.UsageError("give either --command or --file")
+        raise click.UsageError("Give exactly one of --command and --file.")
     if constraint is not None and moment is not None:
-        raise click.UsageError("give either --session or --at: a past state has no session")
+        raise click.UsageError("--session and --at cannot be used together.")
     output.understood_time(moment)
     text = read_sql(path) if path is not None else sql or ""
     with CliSession.joined(data_dir) as session:
@@ -392,22 +715,45 @@ main.add_command(token)
 main.add_command(simulate)
 
 
-@main.command()
+@main.command(examples=["raylite demo", "raylite demo --wan --seconds 20"])
 @click.option(
     "--file",
     "path",
     type=INPUT,
-    help="Your own SQL to load.",
+    help="Load this file of SQL instead of the sample data, or - for standard input. Pipes and symbolic links work.",
 )
-@click.option("--regions", default="enam,weur,apac", show_default=True)
-@click.option("--wan", is_flag=True, help="Delay messages between regions by realistic round trips.")
-@click.option("--seconds", default=6.0, show_default=True, help="How long clients run.")
-@click.option("--data", "data_dir", type=click.Path(path_type=Path), default=None, help="Keep the data here.")
+@click.option(
+    "--regions",
+    default="enam,weur,apac",
+    show_default=True,
+    metavar="REGIONS",
+    help="Comma-separated regions to simulate on this node.",
+)
+@wan_option
+@click.option(
+    "--seconds", default=6.0, show_default=True, metavar="SECONDS", help="How long the clients run."
+)
+@click.option(
+    "--data",
+    "data_dir",
+    type=click.Path(path_type=Path),
+    default=None,
+    metavar="DIR",
+    help="Keep the demo's data in this directory.  [default: a temporary directory]",
+)
 @json_option
 def demo(
     path: Path | None, regions: str, wan: bool, seconds: float, data_dir: Path | None, as_json: bool
 ) -> None:
-    """The main job: clients in all regions write, hand on and read; then every copy is checked."""
+    """Run a multi-region consistency demo.
+
+    The demo starts a temporary local cluster and loads sample data. Clients in every region then write rows. Each
+    row is read back at once in the writer's session, and from another region with and without the writer's
+    bookmark. Only the reads from another region without the bookmark are allowed to be stale.
+
+    Finally, the demo checks that the primary and all replicas are intact and identical. Exits with status 1 if a
+    check fails.
+    """
     sys.exit(run_demo(path, regions.split(","), wan=wan, seconds=seconds, data_dir=data_dir, as_json=as_json))
 
 

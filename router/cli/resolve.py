@@ -9,25 +9,38 @@ import click
 from raylite.actors.cluster import handles
 from raylite.router.cli import output
 from raylite.router.cli.commands import data_option, json_option
+from raylite.router.cli.help import Command, argument
 from raylite.router.cli.session import CliSession
 from raylite.router.client import resolution
 from raylite.router.client.background import background
 
 
-@click.command()
-@click.argument("names", nargs=-1, required=True)
+@click.command(
+    cls=Command, examples=["raylite resolve shop _registry", "raylite resolve shop --take-cold-storage"]
+)
+@argument(
+    "names",
+    "The names of one or more databases. Use _registry for raylite's own catalogue.",
+    nargs=-1,
+    required=True,
+)
 @click.option(
     "--take-cold-storage",
     is_flag=True,
-    help="Resume uploads although cold storage holds another history. Never use this on a clone.",
+    help="Resume uploads to cold storage even though it holds a different history of the database. "
+    "Use this option only on the original system, never on a clone.",
 )
 @data_option
 @json_option
 def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Continue with the current data of databases for which `raylite status` reports data loss.
+    """Resolve a conflict after a disk was restored or cloned.
 
-    A follower's conflicting log is saved as a SQLite file on the primary's node. Then the follower rejoins.
-    The name of the catalogue is _registry.
+    Run this command when `raylite status` reports data loss in a database. The database continues with its current
+    data.
+
+    If a follower holds writes that the database has lost, the command saves that follower's version of the database
+    as a SQLite file. The file is in the folder `lost` of the data directory on the primary's node. The follower
+    then rejoins the database. See docs/operations/recovery.md.
     """
     rows: list[dict[str, object]] = []
     with CliSession.joined(data_dir):

@@ -11,18 +11,41 @@ import click
 
 from raylite.router.cli import output
 from raylite.router.cli.commands import json_option
+from raylite.router.cli.help import Command
 from raylite.router.cli.progress import steps
 
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-@click.command(deprecated=True)
-@click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
-@click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="Number of seeds.")
-@click.option("--processes", type=click.IntRange(1), default=1, help="Number of worker processes.")
+@click.command(
+    cls=Command, deprecated=True, examples=["raylite simulate --seed 100 --seeds 20 --processes 2"]
+)
+@click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="The first random seed.")
+@click.option(
+    "--seeds",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="The number of consecutive seeds to run.",
+)
+@click.option(
+    "--processes",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="The number of worker processes.",
+)
 @json_option
 def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
-    """Run the protocol simulator. Needs a source checkout; use `just simulate` there."""
+    """Run the replication protocol simulator.
+
+    The simulator needs a source checkout of raylite and uses no data directory. Exits with status 1 if any seed
+    violates a guarantee.
+
+    Use `just simulate` in the checkout instead of this command.
+    """
     sys.path.insert(0, str(_checkout()))
     simulator = import_module("tests.simulation.core.command")
     with steps("Simulating") as step:

@@ -1,0 +1,101 @@
+"""The layout of `--help`: commands grouped by task, described arguments, definition lists and examples.
+
+The command-line reference in the manual is generated from this output.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import click
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Argument(click.Argument):
+    """A positional argument with a description for `--help`."""
+
+    def __init__(self, *args: Any, description: str, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.description = description
+
+
+def argument(name: str, description: str, **attributes: Any) -> Callable[[F], F]:
+    """Return a decorator like `click.argument` whose argument is described in `--help`."""
+    return click.argument(name, cls=Argument, description=description, **attributes)
+
+
+class Command(click.Command):
+    """A command whose help describes its arguments and ends with examples.
+
+    Args:
+        examples: Shell lines, which are printed without wrapping. A line that starts with `#` is a comment.
+        definitions: Definition lists by heading, such as the meaning of each output column.
+    """
+
+    def __init__(
+        self,
+        *args: Any,
+        examples: Sequence[str],
+        definitions: Mapping[str, Mapping[str, str]] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self.examples = examples
+        self.definitions = definitions or {}
+
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the description, then the arguments."""
+        super().format_help_text(ctx, formatter)
+        arguments = [parameter for parameter in self.params if isinstance(parameter, Argument)]
+        _write_list(formatter, "Arguments", {one.human_readable_name: one.description for one in arguments})
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the definition lists, then the examples."""
+        for heading, terms in self.definitions.items():
+            _write_list(formatter, heading, terms)
+        with formatter.section("Examples"):
+            for line in self.examples:
+                formatter.write(f"{' ' * formatter.current_indent}{line}\n")
+        super().format_epilog(ctx, formatter)
+
+
+class Group(Command, click.Group):
+    """A group that lists its commands by task, with summaries that are never shortened.
+
+    Args:
+        sections: The names of the commands under each heading. Without sections, the commands are listed in the order
+            of their definition.
+    """
+
+    command_class = Command
+
+    def __init__(
+        self, *args: Any, sections: Mapping[str, Sequence[str]] | None = None, **kwargs: Any
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self._sections = sections
+
+    @property
+    def sections(self) -> Mapping[str, Sequence[str]]:
+        """The names of the commands under each heading."""
+        return self._sections or {"Commands": list(self.commands)}
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the names of the commands in the order of the help."""
+        return [name for names in self.sections.values() for name in names]
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write one list for each section. The summaries of all sections start in the same column."""
+        width = max(map(len, self.commands))
+        for heading, names in self.sections.items():
+            rows = {name.ljust(width): self.commands[name].get_short_help_str(sys.maxsize) for name in names}
+            _write_list(formatter, heading, rows)
+
+
+def _write_list(formatter: click.HelpFormatter, heading: str, terms: Mapping[str, str]) -> None:
+    if terms:
+        with formatter.section(heading):
+            formatter.write_dl(list(terms.items()))
