@@ -56,7 +56,7 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
         except Corrupt as error:
             if error.where in damaged:
                 raise
-            damaged[error.where] = error.summary
+            damaged[error.where] = f"{error.where}: {error.reason}"
 
 
 def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:

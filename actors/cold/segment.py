@@ -177,7 +177,7 @@ def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -
     try:
         found = _entry(previous, encoded, entry.block, entry.offset)
     except Corrupt as error:
-        raise Corrupt("cold storage", where, error.summary) from error
+        raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
     if found != entry:
         raise Corrupt("cold storage", where, f"log entry {entry.place} does not match the segment index")
 
