@@ -175,7 +175,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
 def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        await says(primary, "no marker")
+        await says(primary, "marker file was not found")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         assert not system.archive().snapshots()
         system.claim()
@@ -275,7 +275,7 @@ def test_times_lead_to_bookmarks(tmp_path: Path) -> None:
         assert span.newest == answer.bookmark
         assert await archiving.moment(span.newest_us + 10**9) == span.newest
         assert span.oldest <= await archiving.moment(span.newest_us - 1) < span.newest
-        with pytest.raises(ParameterError, match="before the oldest"):
+        with pytest.raises(ParameterError, match="before the earliest restore point"):
             await archiving.moment(1)
 
     run(tmp_path, case)
@@ -396,7 +396,7 @@ def test_request_to_a_stopped_archiver_raises_unreachable(tmp_path):
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         await primary.flush()
         await primary.stop()
-        with pytest.raises(Unreachable, match="the primary has stopped"):
+        with pytest.raises(Unreachable, match="the primary stopped before it could send"):
             await primary.archiving.span()
 
     run(tmp_path, case)

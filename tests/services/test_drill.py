@@ -82,7 +82,7 @@ def test_what_is_damaged_is_found_without_being_asked_for(
             data = bytearray(segment.read_bytes())
             data[len(data) // 2] ^= 4
             segment.write_bytes(data)
-        await says(primary, "cold storage does not give this database back")
+        await says(primary, "the restore test from cold storage failed at")
 
     monkeypatch.setattr(limits, "DRILL_SECONDS", 0.2)
     run(tmp_path, case)

@@ -269,7 +269,7 @@ def test_verify_finds_what_cold_storage_would_not_give_back_whatever_is_at_hand(
             data[len(data) // 2] ^= 4
             segment.write_bytes(data)
         (problem,) = (await primary.past.verify()).problems
-        assert "cold storage is damaged" in problem
+        assert "corrupt data in cold storage" in problem
 
     run(tmp_path, case)
 
@@ -288,7 +288,9 @@ def test_verify_finds_a_page_that_is_not_what_was_written_and_leaves_nothing_beh
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         monkeypatch.setattr(Snapshot, "copy", copied_wrongly)
-        assert (await primary.past.verify()).problems == ("page 2 is not what cold storage gives",)
+        assert (await primary.past.verify()).problems == (
+            "page 2 differs from the copy restored from cold storage",
+        )
         assert not list((tmp_path / "primary").glob("scratch-*"))
 
     run(tmp_path, case)

@@ -174,9 +174,9 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
     upload(archive, log, [10])
     forged = Bookmark(1, 5, log.start.history, bytes(12))
     for goal, reason in (
-        (log.place(11), "is not in what"),
-        (forged, "is not in what"),
-        (origin("another"), "is of another database"),
+        (log.place(11), "is not in the history"),
+        (forged, "is not in the history"),
+        (origin("another"), "belongs to another database"),
     ):
         with pytest.raises(BookmarkError, match=reason):
             archive.plan(goal)
@@ -228,7 +228,7 @@ def test_a_chunk_that_is_known_to_be_damaged_is_written_anew(
 def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) -> None:
     upload(archive, log, [10])
     now = iter([0.0, COLD_RUN_SECONDS + 1])
-    with pytest.raises(Unreachable, match="a snapshot took over"):
+    with pytest.raises(Unreachable, match="the snapshot timed out after"):
         snapshot_at(archive, log, 10, Run("f" * 16, lambda: next(now)))
     assert [name.bookmark for name, _ in archive.snapshots()] == [log.start]
 
@@ -341,7 +341,7 @@ def test_a_damaged_last_segment_does_not_count_as_held(archive: Archive, log: Lo
     assert held is not None
     assert held.newest.bookmark == log.place(10)
     assert any(str(last) in one for one in held.problems)
-    with pytest.raises(Corrupt, match="missing or damaged"):
+    with pytest.raises(Corrupt, match="missing or corrupt"):
         held.check_whole()
     upload(archive, log, [COUNT], 10)
     held = archive.held()
@@ -356,7 +356,7 @@ def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log:
     held = archive.held()
     assert held is not None
     assert held.newest.bookmark == log.place(5)
-    assert any("do not continue" in one for one in held.problems)
+    assert any("has a gap after" in one for one in held.problems)
 
 
 def test_an_archive_whose_snapshots_are_all_damaged_is_not_taken_for_an_empty_one(archive: Archive) -> None:

@@ -100,6 +100,6 @@ def test_fork_fails_if_its_pin_is_missing(rescued):
     Rescue(store, DATABASE).keep()
     put = store.put
     store.put = lambda name, data: None if "/forks/" in name else put(name, data)
-    with pytest.raises(Corrupt, match="no such object"):
+    with pytest.raises(Corrupt, match="object is missing"):
         fork(Archive(store, DATABASE), "child", segment.last, lambda: 0.0)
     assert not store.list(names.folder("child"))

@@ -70,7 +70,7 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     upload(begun(source), log, [9, 12], 6)
     first_behind = sorted(name for name in source.objects if "/log/" in name)[-2]
     source.delete(first_behind)
-    assert "missing or damaged" in " ".join(prove(source, DATABASE, tmp_path).problems)
+    assert "missing or corrupt" in " ".join(prove(source, DATABASE, tmp_path).problems)
 
 
 def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
@@ -78,7 +78,7 @@ def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
     target.crash_at = 3
     with pytest.raises(Crash):
         copy(source, target, silent)
-    with pytest.raises(Unreachable, match="no marker"):
+    with pytest.raises(Unreachable, match="marker file was not found"):
         marker.read(target)
 
 
@@ -113,5 +113,5 @@ def test_a_damaged_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
         if "/chunks/" in name or "/log/" in name:
             store.change(name, bytes(len(data)))
     (problem,) = prove(store, DATABASE, tmp_path).problems
-    assert "damaged" in problem
-    assert prove(store, "another", tmp_path).problems == ("nothing of it is there",)
+    assert "corrupt data in cold storage" in problem
+    assert prove(store, "another", tmp_path).problems == ("no snapshot of this database was found",)

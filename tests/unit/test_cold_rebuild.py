@@ -188,7 +188,7 @@ def test_a_log_without_the_snapshot_before_it_is_damage_and_no_empty_database(lo
     upload(archive, log, [4])
     for name, _ in archive.snapshots():
         archive.store.delete(str(name))
-    with pytest.raises(Corrupt, match="no snapshot before it"):
+    with pytest.raises(Corrupt, match="the snapshot that they start from is missing"):
         rebuilt_of(archive)
 
 

@@ -374,7 +374,7 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
         world.store.time += COLD_RETENTION_SECONDS
         for world.off_seconds in (COLD_CLOCK_SECONDS + 1, -COLD_CLOCK_SECONDS - 1):
             await world.look()
-            assert "nothing is removed until they agree" in world.cold.problem
+            assert "stay in cold storage until the wrong clock is corrected" in world.cold.problem
         world.off_seconds = 0.0
         marker.succeed(world.store, Marker("successor"), "system")
         await world.look()
@@ -416,7 +416,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         world.removal.due = False
         await world.look()
         assert (await world.notes(), world.removal.due) == ([CHILD], True)
-        with pytest.raises(NotAllowed, match="so late"):
+        with pytest.raises(NotAllowed, match="completing the expired fork"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
         assert [one.name for one in await world.catalogue.all()] == [DATABASE, "made"]
         assert of(world.store, CHILD)
@@ -448,7 +448,7 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
         assert former is not None
         assert (await world.cold.fork(former, CHILD)).parent == DATABASE
         world.store.time += COLD_RETENTION_SECONDS
-        with pytest.raises(NotAllowed, match="has nothing"):
+        with pytest.raises(NotAllowed, match="without its data in cold storage"):
             await world.cold.fork(former, GRANDCHILD)
 
     run(tmp_path, case)
@@ -474,6 +474,6 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
         world.cold._is_foreign = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
-        assert "another catalogue" in world.cold.problem
+        assert "conflicting history of the catalogue" in world.cold.problem
 
     run(tmp_path, case)

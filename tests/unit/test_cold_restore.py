@@ -187,7 +187,7 @@ def test_pages_beyond_the_database_are_damage(tmp_path: Path) -> None:
     archive.upload(start, [encode(header, Pages([3], [bytes(PAGE_SIZE)]))])
     held = archive.held()
     assert held is not None
-    with pytest.raises(Corrupt, match="not of 2"):
+    with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         restore(archive, held.newest.bookmark, RealFiles(), tmp_path / "r")
 
 
@@ -196,7 +196,7 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
 ) -> None:
     plan = archive.plan(log.end)
     short = Chain(plan.chain.start, plan.chain.steps[:-1], plan.chain.reach)
-    with pytest.raises(Corrupt, match="its objects lead to"):
+    with pytest.raises(Corrupt, match="reached a different log entry"):
         write(archive, Plan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
 
 

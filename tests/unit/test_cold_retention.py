@@ -159,7 +159,7 @@ def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) 
     store.settle()
     before = dict(store.objects)
     swept = retention(store, off=off).sweep()
-    assert "the clock of cold storage memory is" in swept.problem
+    assert "the clock of cold storage memory differs" in swept.problem
     assert store.objects == before
     assert retention(store, off=off * 0.99).sweep().snapshots == 3
 
@@ -183,7 +183,7 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 
 
 def test_a_retention_shorter_than_the_grace_is_refused(store: MemoryStore) -> None:
-    with pytest.raises(ParameterError, match="is shorter than 24"):
+    with pytest.raises(ParameterError, match="is shorter than the minimum of 24 hours"):
         Retention(Archive(store, DATABASE), lambda: store.time, COLD_GRACE_SECONDS - 1)
 
 
@@ -224,7 +224,7 @@ def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
     store.objects.pop(str(name))
     store.settle()
     before = dict(store.objects)
-    assert "do not continue" in retention(store).sweep().problem
+    assert "has a gap after" in retention(store).sweep().problem
     assert store.objects == before
 
 

@@ -96,9 +96,9 @@ def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> Non
 def test_what_must_be_there_and_is_not_is_damage(store: Store) -> None:
     store.put("a/one", b"12345")
     assert fetch(store, "a/one", 1, 3) == b"234"
-    with pytest.raises(Corrupt, match="3 bytes at 2 where 9 must be"):
+    with pytest.raises(Corrupt, match="read 3 bytes at offset 2, expected 9"):
         fetch(store, "a/one", 2, 9)
-    with pytest.raises(Corrupt, match="no such object"):
+    with pytest.raises(Corrupt, match="object is missing"):
         fetch(store, "a/two", 2, 9)
 
 
@@ -120,7 +120,7 @@ def test_of_many_that_write_one_name_each_finds_the_same_object(store: Store) ->
 
 
 def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(store: Store) -> None:
-    with pytest.raises(Unreachable, match="does not see what the others see"):
+    with pytest.raises(Unreachable, match="is not shared with this node"):
         check(store, "mine")
     claim(store, Marker("mine", "registry"))
     claim(store, Marker("mine", "another"))
@@ -294,9 +294,9 @@ def test_a_call_that_hangs_ends_by_its_deadline_and_many_such_end_at_once() -> N
     calls = Calls("cold storage", bound=2)
     released = threading.Event()
     for _ in range(2):
-        with pytest.raises(Unreachable, match=r"no answer within 0\.01 s"):
+        with pytest.raises(Unreachable, match=r"no response within 0\.01 s"):
             calls.run(lambda: released.wait(30), 0.01)
-    with pytest.raises(Unreachable, match="2 calls hang already"):
+    with pytest.raises(Unreachable, match="2 earlier requests timed out"):
         calls.run(lambda: 1, 30)
     released.set()
     assert within(10, lambda: answers(calls)), "calls that came back count no more"

@@ -107,7 +107,7 @@ def test_a_hundred_times_find_the_newest_entry_that_is_not_later(hour: Hour) -> 
 
 def test_a_time_before_all_that_is_kept_is_refused_with_what_is_kept(hour: Hour) -> None:
     first = hour.log.entries[0]
-    with pytest.raises(ParameterError, match="is before the oldest state that is kept, of 2027-01-15T08:00:"):
+    with pytest.raises(ParameterError, match=r"is before the earliest restore point \(2027-01-15T08:00:"):
         find(hour.archive, first.time_us - 1, NOW_US)
     assert first.time_us > START_US
 
@@ -119,7 +119,7 @@ def test_the_span_is_from_the_first_entry_to_the_last(hour: Hour) -> None:
 
 
 def test_what_has_no_archive_has_no_times() -> None:
-    with pytest.raises(Corrupt, match="no archive"):
+    with pytest.raises(Corrupt, match="no snapshot of this database"):
         find(Archive(MemoryStore(), DATABASE), START_US, NOW_US)
 
 

@@ -595,7 +595,7 @@ def test_an_archive_of_another_log_is_a_problem_and_nothing_is_uploaded(log: Log
         await world.stop()
         wrong = World(log, world.store)
         wrong.confirm(5)
-        await wrong.wait(lambda: "this log never had it" in wrong.uploader.state().problem)
+        await wrong.wait(lambda: "is not in this database's history" in wrong.uploader.state().problem)
         assert len(wrong.archive.segments()) == 1
         await wrong.stop()
 

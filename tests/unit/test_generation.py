@@ -179,7 +179,7 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
         rebuilt.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
         generation = Generation.begin(directory, DATABASE)
         generation.set_goal(primary.tail)
-        with pytest.raises(Corrupt, match="beyond"):
+        with pytest.raises(Corrupt, match="may contain log entries after"):
             replay(generation, rebuilt.entries, rebuilt.tail)
 
 
@@ -191,7 +191,7 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
     generation = Generation.begin(directory, DATABASE)
     generation.set_goal(lost.tail)
     lost.close()
-    with pytest.raises(Corrupt, match="did not pass"):
+    with pytest.raises(Corrupt, match="did not reach entry"):
         replay(generation, primary.entries, primary.tail)
     assert generation.goal is not None
 
@@ -227,7 +227,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
         again = Generation.begin(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
-    assert "first page" in again.doubt
+    assert "page 1 gives an invalid database size" in again.doubt
     assert (again.certain, again.goal, again.database.read_bytes()) == (origin(DATABASE), None, EMPTY)
     replay(again, primary.entries, primary.tail)
     assert again.database.read_bytes() == primary.path.read_bytes()

@@ -275,7 +275,7 @@ def test_reading_a_damaged_piece_raises() -> None:
             journal.read(location)
         disk.flip(segment(1), offset)
     assert len(journal.read(location)) > 512
-    with pytest.raises(Corrupt, match="no such record"):
+    with pytest.raises(Corrupt, match="invalid record header"):
         journal.read(Location(1, location.offset + 1, location.size - 1))
 
 
@@ -296,7 +296,7 @@ def test_a_file_that_is_gone_makes_reading_raise() -> None:
     journal = opened(disk)
     location = journal.write(begin("a") + entries("a", 1))[-1]
     disk.remove(segment(1))
-    with pytest.raises(Corrupt, match="gone"):
+    with pytest.raises(Corrupt, match="segment file is missing"):
         journal.read(location)
 
 

@@ -247,7 +247,7 @@ def test_segments_without_an_owner_or_with_an_unreadable_one_are_refused() -> No
     with pytest.raises(Corrupt, match="owner"):
         opened(disk)
     disk.remove(DIRECTORY / "owner")
-    with pytest.raises(Corrupt, match="no `owner`"):
+    with pytest.raises(Corrupt, match="the `owner` file is missing"):
         opened(disk)
 
 
@@ -265,7 +265,7 @@ def test_other_files_in_the_directory_are_left_alone() -> None:
 def test_a_second_process_does_not_get_the_directory() -> None:
     disk = Disk()
     journal = opened(disk)
-    with pytest.raises(Unreachable, match="held its lock"):
+    with pytest.raises(Unreachable, match="locked by another process"):
         opened(disk)
     reopened(disk, journal)
 
@@ -277,7 +277,7 @@ def test_after_a_failed_write_or_sync_everything_fails_until_the_next_start(what
     location = journal.write(begin("a") + entries("a", 1))[-1]
     journal.sync()
     disk.failing = {disk.steps + (1 if what == "write" else 2)}
-    with pytest.raises(StorageFailed, match=f"a {what} failed"):
+    with pytest.raises(StorageFailed, match=f"journal {'write' if what == 'write' else 'fsync'} failed"):
         _write_and_sync(journal)
     for _ in range(2):
         with pytest.raises(StorageFailed):
@@ -506,6 +506,6 @@ def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
     place = origin("shop")
     part = Part(Base(place, Members(())), place, 7, 8)
-    with pytest.raises(Corrupt, match="a file is gone"):
+    with pytest.raises(Corrupt, match="a segment file is missing"):
         journal.read_older("shop", part, place, 1000)
     journal.close()

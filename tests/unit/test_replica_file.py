@@ -74,7 +74,7 @@ def test_a_place_inside_an_entry_cannot_be_published(copy: Copy, primary: Primar
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
     copy.append(large)
-    with pytest.raises(Corrupt, match="inside an entry"):
+    with pytest.raises(Corrupt, match="not the end of a log entry"):
         copy.file.publish(large.pieces[0].place)
     copy.check(whole=True)
 
@@ -127,7 +127,7 @@ def test_what_is_published_cannot_be_cut_nor_what_is_unknown_be_published(
     copy.append(primary.entries[3])
     with pytest.raises(Corrupt):
         copy.file.cut(primary.entries[1].place)
-    with pytest.raises(Corrupt, match="not among"):
+    with pytest.raises(Corrupt, match="not in the part of the log that was received"):
         copy.file.publish(primary.entries[3].place)
     copy.check(whole=True)
 

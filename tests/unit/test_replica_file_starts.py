@@ -250,7 +250,7 @@ def test_what_a_checkpoint_hid_cannot_be_cut(copy: Copy, primary: Primary) -> No
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[2].place)
     copy.file.cut(primary.entries[2].place)
-    with pytest.raises(Corrupt, match="is confirmed"):
+    with pytest.raises(Corrupt, match="later entries are committed"):
         copy.file.cut(primary.entries[1].place)
     copy.close()
 

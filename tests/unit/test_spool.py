@@ -21,7 +21,7 @@ def test_what_an_earlier_process_left_is_removed(tmp_path: Path) -> None:
 
 def test_without_room_for_all_of_it_no_file_is_begun(tmp_path: Path) -> None:
     spool = Spool(tmp_path / "transfers")
-    with pytest.raises(StorageFull, match="needs 1152921504606846976 bytes"):
+    with pytest.raises(StorageFull, match="needs 1,152,921,504,606,846,976 bytes"):
         spool.create(1 << 60)
     assert list(spool.folder.iterdir()) == []
 

@@ -276,7 +276,7 @@ def test_what_is_too_large_is_refused_on_either_side(run: Run, monkeypatch: pyte
         async with pair(lambda _, message: append(1, 9_990)) as (connection, _):
             with pytest.raises(LimitExceeded):
                 await connection.call(append(1, 10_000))
-            with pytest.raises(OutcomeUnknown, match="over the limit"):
+            with pytest.raises(OutcomeUnknown, match="the response is too large to send"):
                 await connection.call(append(1))
             assert connection.is_open
 
@@ -479,7 +479,7 @@ def test_another_name_another_key_and_no_listener_are_told_apart(run: Run) -> No
     async def body() -> None:
         async with pair(agree) as (_, server):
             here = server.endpoint
-            with pytest.raises(Unreachable, match="follower:1 lives there now"):
+            with pytest.raises(Unreachable, match="the address now belongs to follower:1"):
                 await connect(DIALLER, Endpoint(here.host, here.port, "follower:2", here.region), refuse)
             stranger = Identity("primary:shop", "weur", derive_key(b"token", "other"))
             with pytest.raises(Unauthorized):
@@ -503,7 +503,7 @@ def test_a_listener_that_says_nothing_or_nonsense_is_unreachable(run: Run) -> No
         listener = await asyncio.start_server(talk, "127.0.0.1", 0)
         port: int = listener.sockets[0].getsockname()[1]
         endpoint = Endpoint("127.0.0.1", port, "follower:1", "enam")
-        with pytest.raises(Unreachable, match="no answer within"):
+        with pytest.raises(Unreachable, match="no response within"):
             await connect(DIALLER, endpoint, refuse, seconds=0.05)
         with pytest.raises(Unreachable, match="bytes"):
             await connect(DIALLER, endpoint, refuse)

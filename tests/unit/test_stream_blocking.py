@@ -95,7 +95,7 @@ def test_it_goes_only_to_the_actor_that_it_means_and_that_has_its_key() -> None:
         stranger = Identity("driver", "enam", derive_key(b"another", "system"))
         with pytest.raises(Unauthorized):
             dial(endpoint, identity=stranger)
-        with pytest.raises(Unreachable, match="lives there now"):
+        with pytest.raises(Unreachable, match="the address now belongs to"):
             dial(Endpoint(endpoint.host, endpoint.port, "follower:2", "enam"))
         with pytest.raises(Unreachable):
             dial(Endpoint(endpoint.host, 1, endpoint.actor, "enam"))

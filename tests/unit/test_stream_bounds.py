@@ -218,11 +218,11 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
 @pytest.mark.parametrize(
     ("kind", "payload", "reason"),
     [
-        (REQUEST, b"\xc1", "payload"),
-        (REQUEST, b"", "payload"),
-        (REPLY, Inspect("db"), "does not wait"),
-        (5, b"", "does not wait"),
-        (3, b"", "does not wait"),
+        (REQUEST, b"\xc1", "invalid message"),
+        (REQUEST, b"", "invalid message"),
+        (REPLY, Inspect("db"), "matches no pending request"),
+        (5, b"", "matches no pending request"),
+        (3, b"", "matches no pending request"),
         (16, b"", "kind 16"),
         (0, b"", "kind 0"),
     ],

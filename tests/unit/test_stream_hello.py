@@ -83,7 +83,7 @@ def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
     if accepted:
         assert listening.take(forged) == Peer("primary:shop", "weur", "p1")
     else:
-        with pytest.raises(Refused, match="another key"):
+        with pytest.raises(Refused, match="failed authentication"):
             listening.take(forged)
 
 
@@ -112,7 +112,7 @@ def test_the_listeners_own_mac_sent_back_proves_nothing() -> None:
 
 
 def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
-    with pytest.raises(Refused, match="lives there now"):
+    with pytest.raises(Refused, match="the address now belongs to"):
         Listening(DIALLER).take(frame(Dialling(DIALLER, ENDPOINT).hello()))
 
 
@@ -120,7 +120,7 @@ def test_a_dialler_is_turned_away_where_another_actor_lives_now() -> None:
     dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(replace(LISTENER, actor="follower:2"))
     with pytest.raises(Refused) as refused:
         listening.take(frame(dialling.hello()))
-    with pytest.raises(Unreachable, match="follower:2 lives there now"):
+    with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
         dialling.take(frame(refused.value.answer))
 
 
@@ -129,7 +129,7 @@ def test_a_dialler_refuses_a_listener_of_another_name_that_holds_the_key() -> No
     hello = frame(dialling.hello())
     welcome = msgspec.msgpack.encode(("follower:2", "enam", "p2", bytes(32)))
     payload = mac(KEY, b"listener", hello, welcome) + welcome
-    with pytest.raises(Unreachable, match="follower:2 lives there now"):
+    with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
         dialling.take(Frame(WELCOME, hello.number, memoryview(payload)))
 
 

@@ -14,6 +14,7 @@ from raylite.actors.usage import Metric, Served, measured
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
+from raylite.policies.metrics import METRICS
 from raylite.policies.query import (
     Answer,
     Failure,
@@ -27,7 +28,6 @@ from raylite.policies.query import (
 from raylite.policies.status import ActorStatus, Tally
 
 MARK = Bookmark(3, 14, b"four", bytes(12))
-OPERATIONS = (Path(__file__).parents[2] / "docs/operations.md").read_text()
 ASKED = Query("id", Mode.RUN, (Statement("SELECT n FROM t WHERE n = 1"),), "", 1.0)
 PRIMARY = ActorStatus(
     "primary:shop", "primary", "weur", 1, "open", 3, str(MARK), None, 4120, 0, 1, 3, ("no quorum",), "", 7.0
@@ -126,13 +126,8 @@ def test_a_name_always_has_the_same_tags() -> None:
         assert tags.setdefault(name, set(given)) == set(given)
 
 
-def test_the_documents_have_every_metric_and_no_other() -> None:
-    rows = OPERATIONS.split("## Metrics")[1].split("| alert |")[0]
-    named = set(re.findall(r"`(raylite_\w+)`", rows)) | {
-        "raylite_query_seconds_sum",
-        "raylite_query_seconds_count",
-    }
-    assert named == {name for name, _, _ in metrics()}
+def test_metrics_table_describes_exactly_the_reported_metrics() -> None:
+    assert {name for name, _, _ in metrics()} == set(METRICS)
 
 
 def test_the_dashboard_asks_for_every_metric_and_no_other() -> None:
@@ -145,6 +140,7 @@ def test_the_dashboard_asks_for_every_metric_and_no_other() -> None:
 def test_alerts_ask_for_metrics_that_there_are_and_say_what_to_do() -> None:
     rules = (Path(__file__).parents[2] / "docs/monitoring/alerts.yml").read_text()
     assert set(re.findall(r"ray_(raylite_\w+)", rules)) <= {name for name, _, _ in metrics()}
+    manual = (Path(__file__).parents[2] / "docs/operations/monitoring.md").read_text()
     assert set(re.findall(r"alert: (\w+)", rules)) == set(
-        re.findall(r"^\| `(Raylite\w+)` \|", OPERATIONS, re.MULTILINE)
+        re.findall(r"^\| `(Raylite\w+)` \|", manual, re.MULTILINE)
     )

@@ -216,5 +216,5 @@ def test_a_wal_that_another_wrote_is_refused(primary: Primary) -> None:
     other = connect(str(primary.path), apsw.SQLITE_OPEN_READWRITE)
     other.execute("INSERT INTO t VALUES (1)")
     other.close()
-    with pytest.raises(Corrupt, match="is not in a transaction"):
+    with pytest.raises(Corrupt, match="is not part of the transaction"):
         primary.connection.execute("INSERT INTO t VALUES (2)")
