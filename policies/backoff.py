@@ -20,12 +20,17 @@ class Backoff(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not 0 < self.first_seconds <= self.most_seconds:
-            raise ValueError(f"waits from {self.first_seconds} to {self.most_seconds} seconds do not grow")
+            raise ValueError(
+                f"the first delay ({self.first_seconds} s) must be positive "
+                f"and must not exceed the longest delay ({self.most_seconds} s)"
+            )
 
     def delay(self, attempt: int, jitter: float) -> float:
         """Seconds to wait after failure number `attempt` (from 0). jitter: a random number from 0 to 1."""
         if attempt < 0 or not 0 <= jitter <= 1:
-            raise ValueError(f"attempt {attempt} with jitter {jitter}")
+            raise ValueError(
+                f"attempt ({attempt}) must be at least 0, and jitter ({jitter}) must be from 0 to 1"
+            )
         # Without a bound on the exponent a peer that is gone for weeks would overflow the float.
         full = min(self.most_seconds, math.ldexp(self.first_seconds, min(attempt, _DOUBLINGS)))
         return full * (1 + jitter) / 2

@@ -1,4 +1,4 @@
-"""A bookmark: the place of an entry in one database's log (rules: docs/architecture.md, Bookmarks).
+"""A bookmark: the place of an entry in one database's log (rules: docs/internals/protocol.md).
 
 Text: `EEEEEEEE-SSSSSSSS-ssssssss-HHHHHHHHDDDDDDDDDDDDDDDDDDDDDDDD`, lower-case hex: epoch, sequence (high and
 low half), history, running digest. Fixed width, so text order is the order of history.
@@ -42,7 +42,9 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
         """The bookmark of this text; raises `BookmarkError` if it is not one."""
         match = _TEXT.fullmatch(text)
         if match is None:
-            raise BookmarkError(text[:80], "is malformed")
+            raise BookmarkError(
+                text[:80], "is malformed", "Pass the bookmark exactly as raylite returned it."
+            )
         epoch, high, low, history, digest = match.groups()
         return cls(int(epoch, 16), int(high + low, 16), bytes.fromhex(history), bytes.fromhex(digest))
 

@@ -22,22 +22,28 @@ _REGION = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 def database_name(text: str) -> str:
     """`text`, if a user's database may have that name; else raises `InvalidName`."""
     if not 0 < len(text) <= NAME_CHARACTERS:
-        raise InvalidName(text[:80], f"a database's name has 1 to {NAME_CHARACTERS} characters")
+        raise InvalidName(text[:80], f"a database name must have 1 to {NAME_CHARACTERS} characters")
     if _DATABASE.fullmatch(text) is None:
-        rule = "a database's name has letters a-z, digits, '-' and '_', with a letter or digit in front"
+        rule = (
+            "a database name can contain only ASCII letters, digits, '-' and '_', "
+            "and must start with a letter or digit"
+        )
         raise InvalidName(text, rule)
     if _ID.fullmatch(text) is not None:
-        raise InvalidName(text, "it would pass for a database's id")
+        raise InvalidName(
+            text, "a database name must not look like a database id (32 hexadecimal digits or a UUID)"
+        )
     return text
 
 
 def region_name(text: str) -> str:
     """`text`, if a region may have that name, which is the rule of Ray's node labels; else raises `InvalidName`."""
     if not 0 < len(text) <= REGION_CHARACTERS:
-        raise InvalidName(text[:80], f"a region's name has 1 to {REGION_CHARACTERS} characters")
+        raise InvalidName(text[:80], f"a region name must have 1 to {REGION_CHARACTERS} characters")
     if _REGION.fullmatch(text) is None:
         rule = (
-            "a region's name has letters a-z, digits, '-', '_' and '.', with a letter or digit at both ends"
+            "a region name can contain only ASCII letters, digits, '-', '_' and '.', "
+            "and must start and end with a letter or digit"
         )
         raise InvalidName(text, rule)
     return text

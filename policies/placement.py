@@ -42,7 +42,7 @@ def primary_region(
     """
     if hint is not None and hint not in with_nodes and regions.place(hint) is None:
         known = ", ".join(sorted({*BUILT_IN, *regions.own, *with_nodes}))
-        raise InvalidName(hint, f"a location hint is one of {known}")
+        raise InvalidName(hint, f"a location hint must be one of {known}")
     for wish in (hint, creator):
         if wish is not None:
             found = wish if wish in with_nodes else regions.nearest(wish, with_nodes)

@@ -34,7 +34,7 @@ _VALUES: Final = frozenset({type(None), bool, int, float, str, bytes})
 def check_values(rows: Iterable[Iterable[object]]) -> None:
     """Raises TypeError if one of these is none of SQLite's values."""
     if not _VALUES.issuperset(map(type, chain.from_iterable(rows))):
-        raise TypeError("a value that SQLite does not have")
+        raise TypeError("a value has a type that SQLite does not support")
 
 
 class Mode(enum.StrEnum):
@@ -52,7 +52,7 @@ class Mode(enum.StrEnum):
 
 
 class Dialect(enum.StrEnum):
-    """Whose rules for SQL hold: raylite's own, or those of Cloudflare's D1 (docs/compatibility.md)."""
+    """Whose rules for SQL hold: raylite's own, or those of Cloudflare's D1 (docs/guides/moving-from-d1.md)."""
 
     RAYLITE = "raylite"
     D1 = "d1"
@@ -116,9 +116,15 @@ def check(query: Query) -> None:
     count = len(query.statements)
     if query.mode is Mode.BATCH:
         if count > limits.BATCH_STATEMENTS:
-            raise LimitExceeded("the batch", count, limits.BATCH_STATEMENTS, "statements")
+            raise LimitExceeded(
+                "the batch",
+                count,
+                limits.BATCH_STATEMENTS,
+                "statements",
+                "Split the batch into smaller batches.",
+            )
     elif count != 1:
-        raise StatementError(f"{query.mode} takes one text, not {count}")
+        raise StatementError(f"a {query.mode} request takes exactly one SQL string, but {count} were given")
     script = query.mode is Mode.SCRIPT
     limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
     for statement in query.statements:
@@ -126,16 +132,19 @@ def check(query: Query) -> None:
         size = len(sql) if sql.isascii() else _utf8_bytes(sql)
         if size < 0:
             raise StatementError(
-                "the SQL text holds a lone surrogate, which has no UTF-8", 1, _first_bad(sql)
+                "the SQL cannot be encoded as UTF-8, because it contains a lone surrogate", 1, _first_bad(sql)
             )
         if size > limit:
-            raise LimitExceeded("the SQL text", size, limit, "bytes")
+            advice = "Split the statement, or bind large values as parameters."
+            if script:
+                advice = "Split the script, or load it with `import_file()` in Python or `raylite import`."
+            raise LimitExceeded("the length of the SQL", size, limit, "bytes", advice)
         if "\0" in sql:
-            raise StatementError("the SQL text holds a NUL character", 1, sql.index("\0"))
+            raise StatementError("the SQL contains a NUL character", 1, sql.index("\0"))
         if statement.params:
             _check_params(statement.params, query.dialect)
             if script:
-                raise ParameterError("a script takes no parameters")
+                raise ParameterError("a script cannot have bound parameters")
         if query.mode is Mode.MANY:
             _check_rows(statement.rows, query.dialect)
 
@@ -148,9 +157,9 @@ def is_small(params: Sequence[Value]) -> bool:
 def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
     """As `_check_params`, but all at once as long as all is well."""
     if not rows:
-        raise ParameterError("there are no rows of values to run the statement with")
+        raise ParameterError("at least one row of parameters is required")
     if len(rows) > limits.MANY_ROWS:
-        raise LimitExceeded("the statement", len(rows), limits.MANY_ROWS, "rows of values")
+        raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
     values = list(chain.from_iterable(rows))
     numbers = [one for one in values if isinstance(one, int)]
     text = "".join([one for one in values if isinstance(one, str)])
@@ -167,7 +176,7 @@ def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
 
 def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
     if len(params) > limits.PARAMETERS:
-        raise LimitExceeded("the statement", len(params), limits.PARAMETERS, "parameters")
+        raise LimitExceeded("the number of bound parameters", len(params), limits.PARAMETERS, "parameters")
     for position, value in enumerate(params, 1):
         if value.__class__ not in _NUMBERS_AND_NULL:
             problem = _problem(value, position, dialect)
@@ -181,7 +190,7 @@ def _problem(value: object, position: int, dialect: Dialect) -> Invalid | None:
         return (
             None
             if _SMALLEST <= value <= _LARGEST
-            else ParameterError(f"{where}: {_short(value)} is past 64 bits")
+            else ParameterError(f"{where}: {_short(value)} does not fit in a signed 64-bit integer")
         )
     if isinstance(value, float):
         return None
@@ -189,20 +198,25 @@ def _problem(value: object, position: int, dialect: Dialect) -> Invalid | None:
         return _too_big(where, len(value))
     if not isinstance(value, str):
         kind = type(value).__name__
-        return ParameterError(f"{where}: a {kind} is none of None, int, float, str and bytes")
+        return ParameterError(f"{where}: unsupported type {kind}; expected None, int, float, str or bytes")
     size = len(value) if value.isascii() else _utf8_bytes(value)
     if size < 0:
-        return ParameterError(f"{where}: a lone surrogate at index {_first_bad(value)} has no UTF-8")
+        return ParameterError(
+            f"{where}: the lone surrogate at index {_first_bad(value)} cannot be encoded as UTF-8"
+        )
     if "\0" in value and dialect is not Dialect.D1:
         at = value.index("\0")
         return ParameterError(
-            f"{where}: NUL at index {at}, where SQLite's text functions stop: bind bytes instead"
+            f"{where}: the string contains a NUL character at index {at}, where SQLite's text functions would stop; "
+            "bind the value as bytes instead"
         )
     return _too_big(where, size)
 
 
 def _too_big(where: str, size: int) -> LimitExceeded | None:
-    return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes") if size > limits.VALUE_BYTES else None
+    if size <= limits.VALUE_BYTES:
+        return None
+    return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes", "Split the value across several rows.")
 
 
 def _short(value: int) -> str:
@@ -224,7 +238,7 @@ class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
     """What one statement did.
 
     duration_ms: SQLite's time; changes: rows that this statement changed; last_row_id: of the last INSERT;
-    size_after: database size in bytes; rows_read, rows_written: estimates (docs/architecture.md), None if unknown;
+    size_after: database size in bytes; rows_read, rows_written: estimates (docs/reference/python.md), None if unknown;
     own_changes: those of `changes` that are not of triggers and foreign key actions.
     """
 

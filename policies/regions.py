@@ -116,7 +116,11 @@ def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
     own = dict(regions) if _has_places(regions) else {}
     for name, (latitude, longitude) in own.items():
         if not (-90 <= latitude <= 90 and -180 <= longitude <= 180):
-            raise InvalidName(name, f"({latitude}, {longitude}) is not a latitude and a longitude in degrees")
+            raise InvalidName(
+                name,
+                f"the region's coordinates ({latitude}, {longitude}) must be a latitude from -90 to 90 "
+                "and a longitude from -180 to 180",
+            )
     return names, Regions(own)
 
 

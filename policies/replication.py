@@ -33,7 +33,9 @@ class Replication(msgspec.Struct, frozen=True):
         """A list of regions; raises `InvalidName` for a name that no region may have, or for no name."""
         names = tuple(dict.fromkeys(map(region_name, regions)))
         if not names:
-            raise InvalidName("", "a list of replica regions is not empty; say 'disabled' for no replica")
+            raise InvalidName(
+                "", "the list of replica regions must not be empty; use 'disabled' for no replicas"
+            )
         return cls(ReplicationMode.STATIC, names)
 
     @classmethod

@@ -37,7 +37,7 @@ class SessionState(msgspec.Struct, frozen=True):
             return self
         seen, known = Bookmark.parse(text), self.bookmark
         if known is not None and seen.history != known.history:
-            raise BookmarkError(text, f"is of another database than {self.text}")
+            raise BookmarkError(text, f"belongs to another database (this session is at {self.text!r})")
         if known is not None and seen <= known:
             seen, text = known, self.text
         return SessionState(seen, text, self.stays, self.stays)
@@ -70,5 +70,5 @@ def begin(constraint: str = FIRST_UNCONSTRAINED) -> SessionState:
     try:
         return SessionState(Bookmark.parse(constraint), constraint)
     except BookmarkError as error:
-        reason = f"is malformed, and none of {FIRST_UNCONSTRAINED}, {FIRST_PRIMARY} and {ALWAYS_PRIMARY}"
-        raise BookmarkError(error.bookmark, reason) from None
+        advice = f"Start the session with a bookmark, {FIRST_UNCONSTRAINED!r}, {FIRST_PRIMARY!r} or {ALWAYS_PRIMARY!r}."
+        raise BookmarkError(error.bookmark, error.reason, advice) from None

@@ -81,7 +81,8 @@ def checked_hibernation(seconds: float) -> float:
     if seconds == 0 or 1 <= seconds < float("inf"):
         return seconds
     raise ParameterError(
-        f"Databases cannot hibernate after {seconds:g} seconds: give at least 1, or 0 for never"
+        f"{seconds:g} is not a valid idle time for hibernation",
+        "Use at least 1 second, or 0 to disable hibernation.",
     )
 
 
@@ -90,7 +91,7 @@ def checked_retention(days: float) -> float:
     least, most = limits.COLD_GRACE_SECONDS / _DAY, 36_500
     if days == 0 or least <= days <= most:
         return days * _DAY
-    raise ParameterError(f"Cold storage cannot keep what is {days:g} days old: give {least:g} to {most:,}")
+    raise ParameterError(f"{days:g} is not a valid retention period", f"Use {least:g} to {most:,} days.")
 
 
 class RegistryPlan(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from raylite.policies.errors import UnsupportedVersion
 RELEASE: Final = "0.2.0"
 
 DATA_FORMAT: Final = 3
-"""The format of a data directory and of cold storage (docs/formats.md).
+"""The format of a data directory and of cold storage (docs/internals/formats.md).
 
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
@@ -32,5 +32,5 @@ def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
         what,
         found,
         f"raylite {RELEASE} reads {supported}",
-        "It was left unchanged. Install the release that wrote it, or a later one.",
+        "The data was left unchanged. Install the release that wrote it, or a later one.",
     )

@@ -1,4 +1,4 @@
-"""A durability follower's part in one database: promise, append, lease (docs/architecture.md, Followers).
+"""A durability follower's part in one database: promise, append, lease (docs/internals/protocol.md).
 
 Messages in, effects out. The shell carries effects out in order, and lets a `Reply` leave only when everything stored
 before it is synced. `Allegiance` knows whom the follower follows: the epoch promised, and the lease given.

@@ -1,4 +1,4 @@
-"""What is remembered of a log: which places it has (docs/architecture.md, Bookmarks), and what came of writes."""
+"""What is remembered of a log: which places it has (docs/internals/protocol.md), and what came of writes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class History:
     def check_database(self, bookmark: Bookmark) -> None:
         """Raises `BookmarkError` if it is of another database."""
         if bookmark.history != self.end.history:
-            raise BookmarkError(str(bookmark), "is of another database")
+            raise BookmarkError(str(bookmark), "belongs to another database")
 
     def covers(self, bookmark: Bookmark) -> bool:
         """Whether the log reaches that far; an earlier epoch's sequence beyond the end is no later place."""
@@ -61,7 +61,7 @@ class History:
         """Raises `BookmarkError` unless it is a place of this log, as far as that can still be told."""
         self.check_database(bookmark)
         if not self.covers(bookmark) or not self._stands(bookmark):
-            lost = "was lost when this database was rebuilt from cold storage: begin a new session"
+            lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark), lost if self._is_lost(bookmark) else "is not in this database's history"
             )
@@ -142,14 +142,20 @@ class Keys:
         try:
             found = msgspec.msgpack.decode(notes, type=list[bytes])
         except (ValueError, RecursionError) as error:
-            raise Corrupt("an entry's notes", f"sequence {sequence}", str(error)) from error
+            raise Corrupt(
+                "the idempotency keys of a log entry", f"sequence {sequence}", str(error)
+            ) from error
         self.remember(sequence, found)
 
     def remember(self, sequence: int, notes: Sequence[bytes]) -> None:
         """Takes the notes of one entry; raises as `add`."""
         for note in notes:
             if len(note) < KEY_BYTES:
-                raise Corrupt("an entry's notes", f"sequence {sequence}", f"one has {len(note)} bytes")
+                raise Corrupt(
+                    "the idempotency keys of a log entry",
+                    f"sequence {sequence}",
+                    f"a record has only {len(note)} bytes",
+                )
             _, before = self._notes.pop(note[:KEY_BYTES], (0, b""))
             self._notes[note[:KEY_BYTES]] = sequence, note
             self._bytes += len(note) - len(before)
@@ -185,7 +191,7 @@ class Keys:
         try:
             stored = msgspec.msgpack.decode(encoded, type=_Stored)
         except (ValueError, RecursionError) as error:
-            raise Corrupt("the keys of writes", f"sequence {sequence}", str(error)) from error
+            raise Corrupt("the stored idempotency keys", f"sequence {sequence}", str(error)) from error
         _check(stored, sequence)
         keys = cls(stored.floor)
         for at, note in stored.notes:
@@ -198,7 +204,9 @@ def _check(stored: _Stored, sequence: int) -> None:
     sequences = [stored.floor, *(at for at, _ in stored.notes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.floor < 0 or sequences[-1] > sequence:
-        raise Corrupt("the keys of writes", f"sequence {sequence}", "they are not in order")
+        raise Corrupt("the stored idempotency keys", f"sequence {sequence}", "the records are not in order")
     keys = {note[:KEY_BYTES] for _, note in stored.notes if len(note) >= KEY_BYTES}
     if len(keys) < len(stored.notes):
-        raise Corrupt("the keys of writes", f"sequence {sequence}", "a note has no key, or that of another")
+        raise Corrupt(
+            "the stored idempotency keys", f"sequence {sequence}", "a record has a missing or duplicate key"
+        )

@@ -1,4 +1,4 @@
-"""The leader of one epoch: ships entries to followers and replicas, and confirms them (docs/architecture.md, Relay).
+"""The leader of one epoch: ships entries to followers and replicas, and confirms them (docs/internals/protocol.md).
 
 Followers are voters, replicas are learners: the same messages, but only voters count. The leader knows pieces, not
 bytes: effects name pieces by ordinal or carry what was fetched, the shell turns them into `Append`s.

@@ -1,6 +1,7 @@
 """The log of one database as a follower holds it: an index without bytes, and what arrives from leaders against it.
 
-Each `Store...` is one record in a follower's journal, written in the order of the follower's effects (docs/formats.md).
+Each `Store...` is one record in a follower's journal, written in the order of the follower's effects
+(docs/internals/formats.md).
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class LogIndex:
             same_entry = place.sequence == end.sequence and place.epoch == end.epoch
             fits = same_entry and piece.number == last.number + 1
         if not fits or (piece.kind is Kind.MEMBERS) != (piece.members is not None):
-            raise Corrupt("a log", str(place), f"piece {piece.number} cannot follow {end}")
+            raise Corrupt("the log", f"entry {place}", f"chunk {piece.number} cannot follow {end}")
         self.pieces.append(piece)
         count = len(self.pieces)
         self._next[place.digest] = count + self._trimmed
@@ -365,7 +366,11 @@ class HeldLog:
         if kept < len(index.pieces):
             confirmed = index.find(self.confirmed)
             if confirmed is None or kept < confirmed:
-                raise Corrupt("a log", str(self.confirmed), "a leader's log differs below the confirmed mark")
+                raise Corrupt(
+                    "the log",
+                    f"entry {self.confirmed}",
+                    "the primary's log conflicts with entries that are already committed",
+                )
             index.cut(kept)
             effects.append(StoreCut(index.place(kept)))
         for piece, data in zip(pieces[kept - start :], encoded[kept - start :], strict=True):

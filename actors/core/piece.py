@@ -3,7 +3,7 @@
 An entry is one committed transaction. Most are a single piece; a large one is cut into pieces that share its
 sequence, and only the piece with the flag LAST completes it. A piece's place is a bookmark whose digest covers
 every byte of the log up to and including that piece, so a digest names one prefix of one log.
-Layout, big-endian (docs/formats.md): header, extra, page numbers (u32 each), pages.
+Layout, big-endian (docs/internals/formats.md): header, extra, page numbers (u32 each), pages.
 `EntryWriter` makes the next entries of a log out of commits; alone it assigns sequence, time and digest.
 """
 
@@ -93,17 +93,21 @@ def encode(header: Header, pages: Pages) -> bytes:
 def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
     """The header and the count of pages; raises `Corrupt` on anything that `encode` does not write."""
     if len(encoded) < _HEADER.size:
-        raise Corrupt("a piece", "its header", f"{len(encoded)} bytes")
+        raise Corrupt("a log chunk", "header", f"the chunk has only {len(encoded)} bytes")
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
         _HEADER.unpack_from(encoded)
     )
     if not 1 <= version <= VERSION or kind not in _KINDS or flags & ~_LAST or zero:
         where = _where(epoch, sequence, number)
-        raise Corrupt("a piece", where, f"version {version}, kind {kind}, flags {flags}")
+        raise Corrupt(
+            "a log chunk", where, f"the header is invalid (version {version}, kind {kind}, flags {flags})"
+        )
     expected = _HEADER.size + extra + count * (4 + page_size)
     if len(encoded) != expected:
         where = _where(epoch, sequence, number)
-        raise Corrupt("a piece", where, f"{len(encoded)} bytes, its header says {expected}")
+        raise Corrupt(
+            "a log chunk", where, f"the chunk has {len(encoded)} bytes, but its header says {expected}"
+        )
     blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
     header = Header(
         _KINDS[kind],
@@ -131,7 +135,7 @@ def check_version(encoded: bytes | memoryview, what: str) -> None:
 
 
 def _where(epoch: int, sequence: int, number: int) -> str:
-    return f"epoch {epoch} sequence {sequence} piece {number}"
+    return f"epoch {epoch}, sequence {sequence}, chunk {number}"
 
 
 def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
@@ -145,7 +149,11 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
     numbers = struct.unpack_from(f">{count}I", view, first)
     if not all(one < other for one, other in pairwise((0, *numbers, header.database_pages + 1))):
         where = _where(header.epoch, header.sequence, header.number)
-        raise Corrupt("a piece", where, f"its pages are not in order, or not of {header.database_pages}")
+        raise Corrupt(
+            "a log chunk",
+            where,
+            f"the page numbers are out of order or outside the range 1 to {header.database_pages}",
+        )
     first += 4 * count
     size = header.page_size
     return header, Pages(numbers, [view[first + i * size : first + (i + 1) * size] for i in range(count)])
@@ -174,7 +182,9 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
         raise Corrupt(
-            "a log", f"epoch {header.epoch} sequence {header.sequence}", f"it cannot follow {previous}"
+            "the log",
+            f"epoch {header.epoch}, sequence {header.sequence}",
+            f"the entry cannot follow {previous}",
         )
     place = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
     members = decode_members(header.extra) if header.kind is Kind.MEMBERS else None
@@ -194,7 +204,11 @@ def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> l
 def check_end(pieces: Sequence[Piece], end: Bookmark) -> None:
     """Raises `Corrupt` unless `pieces`, if there are any, end at `end`, as their sender says."""
     if pieces and pieces[-1].place != end:
-        raise Corrupt("an append", str(end), f"its pieces end at {pieces[-1].place}")
+        raise Corrupt(
+            "a replication message",
+            f"entry {end}",
+            f"the log chunks in the message end at {pieces[-1].place} instead",
+        )
 
 
 def count_same(mine: Iterable[Piece], theirs: Iterable[Piece]) -> int:
@@ -217,7 +231,7 @@ def decode_members(extra: bytes) -> Members:
     try:
         return msgspec.msgpack.decode(extra, type=Members)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("a members entry", "its extra", str(error)) from error
+        raise Corrupt("a membership change in the log", "list of followers", str(error)) from error
 
 
 class Span(msgspec.Struct, frozen=True):

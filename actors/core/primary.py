@@ -1,4 +1,4 @@
-"""A primary's reign, from taking over to being fenced (docs/architecture.md, The primary).
+"""A primary's reign, from taking over to being fenced (docs/internals/protocol.md).
 
 Phases: TAKING_OVER (a quorum promises) -> CONFIRMING (the first entry of the own epoch gets its quorum; by it all
 before it is confirmed) -> REPLAYING (the own file is brought there) -> OPEN -> OVER. There is no way back: a process
@@ -69,7 +69,9 @@ class Gate(Generic[T]):
         if sequence <= self.mark:
             return True
         if len(self._heap) >= self.bound:
-            raise Overloaded("responses that wait for confirmation", self.bound)
+            raise Overloaded(
+                f"the output gate is full ({self.bound:,} responses are waiting for a quorum)", self.bound
+            )
         self._arrivals += 1
         heapq.heappush(self._heap, (sequence, self._arrivals, waiter))
         return False
@@ -151,7 +153,8 @@ class Queries:
             self._look(now)
         if self._admitted >= limits.WAITING_QUERIES and not goes_on:
             raise Overloaded(
-                f"{self.name}: queries that run or wait for confirmation", limits.WAITING_QUERIES
+                f"database {self.name!r} has reached its limit of {limits.WAITING_QUERIES:,} queries in flight",
+                limits.WAITING_QUERIES,
             )
         if bookmark is not None:
             self._check_bookmark(bookmark, now)
@@ -238,10 +241,12 @@ class Queries:
 
     def _outcome_unknown(self) -> OutcomeUnknown:
         if self._over:
-            return OutcomeUnknown(self.name, "another primary took over")
+            return OutcomeUnknown(
+                self.name, "the primary stopped or was replaced before a quorum confirmed the write"
+            )
         low = ", ".join(self._leader.voters.low)
-        full = f" (no room left on the disks of {low})" if low else ""
-        return OutcomeUnknown(self.name, f"too few durability followers confirmed it in time{full}")
+        full = f" (no disk space left on {low})" if low else ""
+        return OutcomeUnknown(self.name, f"too few durability followers confirmed the write in time{full}")
 
     def _unavailable(self) -> Unavailable | StorageFull:
         if self._over:
@@ -256,7 +261,9 @@ class Queries:
 
     def _full(self) -> StorageFull:
         names = ", ".join(self._leader.voters.low)
-        return StorageFull(f"{self.name}'s durability followers", f"no room left on the disks of {names}")
+        return StorageFull(
+            f"the durability followers of database {self.name!r}", f"no disk space left on {names}"
+        )
 
 
 class Phase(enum.Enum):

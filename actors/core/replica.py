@@ -1,4 +1,4 @@
-"""A replica's part in one database: hold what arrives, show what is confirmed (docs/architecture.md, Replicas)."""
+"""A replica's part in one database: hold what arrives, show what is confirmed (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -89,7 +89,11 @@ class ReplicaLog:
         if message.epoch < self.epoch:
             return []
         self.epoch = message.epoch
-        return [Rebuild(f"the log of epoch {message.epoch} does not hold {self.published}")]
+        return [
+            Rebuild(
+                f"the primary of epoch {message.epoch} does not have this replica's last log entry, {self.published}"
+            )
+        ]
 
     def step_back(self, published: Bookmark) -> None:
         """Nothing behind `published` could be written, so nothing there counts as held or shown any more."""

@@ -1,4 +1,4 @@
-"""Taking a database over: promises of a quorum for an epoch above all seen (docs/architecture.md, Taking over)."""
+"""Taking a database over: promises of a quorum for an epoch above all seen (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 

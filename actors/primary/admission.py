@@ -43,6 +43,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import Answer, Failure, Mode, Query
 
 T = TypeVar("T")
+_SEE_QUERIES = "Run `raylite queries` to see what is blocking the database, then try again."
 
 
 class _Asked(msgspec.Struct, eq=False):
@@ -122,7 +123,7 @@ class Admission:
             self._relay.finished(Waiting(told, ran.mark, ran.committed, deadline, boottime()))
             place = await confirmed
             if self._has_stopped:  # nobody sees to what is acknowledged now
-                raise NoReply("the primary", "it stops")
+                raise self._stopped()
             return ran, place
 
     def ask(
@@ -172,7 +173,16 @@ class Admission:
         self._gathered.clear()
         self.transactions.stop()
         for asked in [*self._asked]:
-            self._fail(asked, NoReply("the primary", "it stops"))
+            self._fail(asked, self._stopped())
+
+    def _stopped(self) -> NoReply:
+        return NoReply(self._relay.core.name, "the primary stopped before it responded")
+
+    def _queue_full(self) -> Overloaded:
+        name, limit = self._relay.core.name, limits.WAITING_QUERIES // 2
+        return Overloaded(
+            f"the write queue of database {name!r} is full ({limit:,} writes)", limit, _SEE_QUERIES
+        )
 
     def _admit(self, bookmark: str, *, goes_on: bool = False) -> None:
         """Who is refused has asked for something, too."""
@@ -285,7 +295,8 @@ class Admission:
         elif isinstance(error, Error):  # this process ends: another one may run those that have not begun
             for asked in turn:
                 is_cause = asked.query is self._file.engine.under_way
-                self._fail(asked, error if is_cause else Unreachable("the primary", str(error)))
+                reason = f"another query in the same group commit failed: {error.summary}"
+                self._fail(asked, error if is_cause else Unreachable("the primary", reason))
         else:
             raise error
 
@@ -293,7 +304,7 @@ class Admission:
         """A part of a transaction that its caller has opened."""
         try:
             if self._is_full and not asked.query.step:
-                raise Overloaded(f"{self._relay.core.name}: writes that wait", limits.WAITING_QUERIES // 2)
+                raise self._queue_full()
             if self._room.refusal is not None and not asked.query.step:
                 await self._room.wait(asked.deadline)
             begins = partial(asked.fate.setdefault, None, True)
@@ -309,7 +320,7 @@ class Admission:
             ran = await self._run_or_read(asked)
         except LimitExceeded as error:  # this process ends; what a script did before stays
             is_script = query.mode is Mode.SCRIPT
-            self._fail(asked, OutcomeUnknown(self._relay.core.name, str(error)) if is_script else error)
+            self._fail(asked, OutcomeUnknown(self._relay.core.name, error.summary) if is_script else error)
         except Error as error:
             self._fail(asked, error)
         else:
@@ -403,8 +414,9 @@ class Admission:
     def _leave(self, asked: _Asked) -> None:
         """It has not run, and never will."""
         asked.has_run = True
-        behind = f"{self._relay.core.name}: queries behind one that takes long"
-        self._fail(asked, Overloaded(behind, self._thread.waiting))
+        blocker = "earlier queries" if self._thread.holder is None else "an open transaction"
+        what = f"the query timed out waiting for {blocker} on database {self._relay.core.name!r}"
+        self._fail(asked, Overloaded(what, self._thread.waiting, _SEE_QUERIES))
 
     async def _answer_meanwhile(self, asked: _Asked) -> None:
         read = await self._read_meanwhile(asked)
@@ -425,7 +437,7 @@ class Admission:
             return await self._run_once(settle, asked.deadline, None, self._thread.holder)
         # What became of an earlier attempt is known here alone.
         if self._is_full and not asked.query.repeated:
-            raise Overloaded(f"{self._relay.core.name}: writes that wait", limits.WAITING_QUERIES // 2)
+            raise self._queue_full()
         return await self._run(run, asked.deadline)
 
     def _finished(self, asked: _Asked, ran: Ran) -> None:
@@ -550,7 +562,8 @@ class WalRoom:
         if self.bytes < bound:
             return None
         what = (
-            f"{self._database}: bytes in its WAL that wait to be confirmed and copied into the database file"
+            f"writes to database {self._database!r} are paused until its WAL is checkpointed, "
+            f"because the WAL has reached {bound:,} bytes"
         )
         return self.full or Overloaded(what, bound)
 

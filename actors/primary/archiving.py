@@ -43,6 +43,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
     Corrupt,
     Error,
+    Invalid,
     NotAllowed,
     Overloaded,
     StorageFull,
@@ -55,6 +56,15 @@ from raylite.policies.system import Settings
 T = TypeVar("T")
 _THREADS, _QUERIES = 2, 8
 _SCRATCH = "scratch-"
+
+
+def as_problem(error: Error) -> str:
+    """Describe an error for `raylite status`. The advice is kept only where an operator can act on it."""
+    if isinstance(error, StorageFull):
+        return f"{error.summary}. Free space on that disk"
+    if isinstance(error, Invalid) and error.advice:
+        return f"{error.summary}. {error.advice.removesuffix('.')}"
+    return error.summary
 
 
 class _Ground:
@@ -92,7 +102,7 @@ class _Ground:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise Unreachable("cold storage", "the primary has stopped")
+            raise Unreachable("cold storage", "the primary stopped before it could send the request")
 
     def close(self) -> None:
         """What has not begun does not begin; whoever runs is not waited for."""
@@ -141,7 +151,7 @@ class Archiving:
         self._scratch = f"{_SCRATCH}{token_hex(4)}-"  # threads of the reign before may still be at theirs
         self._uploader: Uploader | None = None
         self.refusal: Overloaded | None = None
-        self._problem = "it was not reached yet"
+        self._problem = "the primary has not connected to cold storage yet"
         self._advanced = asyncio.Event()
         self._ready = asyncio.Event()
         self._damaged: tuple[str, ...] = ()
@@ -197,7 +207,9 @@ class Archiving:
         ran = await self._long.work(lambda: execute(path, query, deadline - boottime()))
         if ran.forward:
             raise NotAllowed(
-                "Writing to the past", "Write without `at`, or fork the database at that bookmark."
+                "writing to a past state of the database",
+                "Write to the current database, without `at()` or `--at`, or fork the database at that point and write "
+                "to the fork.",
             )
         return ran
 
@@ -294,7 +306,7 @@ class Archiving:
             try:
                 return await job()
             except Error as error:
-                self._problem = str(error)
+                self._problem = as_problem(error)
             await asyncio.sleep(backoff.delay(tries, machine.here.random()))
         raise AssertionError("it counts for ever")
 
@@ -394,15 +406,15 @@ class Archiving:
         """A snapshot is made of what is held already, so the writer has no part in it."""
         if held is None:
             had = self._uploader is not None and self._uploader.core.held is not None
-            self._lost = "its snapshots are gone" if had else ""
+            self._lost = "the database's snapshots are missing from cold storage" if had else ""
             return self._lost
         if held.gap:
             self._lost = held.gap
             return "; ".join(held.problems)
         if self._damaged or held.wants_snapshot():
             if self._unreadable is not None and boottime() < self._restore_at:
-                self._lost = str(self._unreadable) if isinstance(self._unreadable, Corrupt) else ""
-                return str(self._unreadable)
+                self._lost = self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
+                return as_problem(self._unreadable)
             folder = self._folder()
             try:
                 with full_as_error(folder):
@@ -448,9 +460,13 @@ class ConfirmedLog:
             return []
         found = await self._relay.read(after, confirmed=True)
         if isinstance(found, m.Missing):
-            raise Corrupt("a log", str(after), f"followers hold it from {found.base} on only")
+            raise Corrupt(
+                "the log", f"entry {after}", f"the followers' logs start at {found.base} and lack this entry"
+            )
         if not found.pieces:
-            raise Unreachable("the durability followers", f"those that answer hold nothing behind {after}")
+            raise Unreachable(
+                "the durability followers", f"no follower that responds has the log entries after {after}"
+            )
         return found.pieces
 
     def newest(self) -> Bookmark:

@@ -15,7 +15,7 @@ from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.machine import boottime, wall
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.archiving import Archiving, as_problem
 from raylite.actors.primary.members import Rejoining, Replacing
 from raylite.actors.primary.relay import Relay
 from raylite.actors.service import Registrar, Service
@@ -104,18 +104,27 @@ def _state(core: PrimaryCore | None) -> str:
 
 
 def _takeover_problem(core: PrimaryCore | None) -> str:
-    if core is not None and core.takeover.conflicting:
+    if core is None:
+        return "the primary is starting and has not locked its directory yet"
+    if core.takeover.conflicting:
         names = ", ".join(one.follower for one in core.takeover.conflicting)
-        return f"data loss: {names} confirmed another history than the other followers. Start all followers"
-    if core is None or not core.takeover.awaited:
-        return "no quorum of its followers has promised yet"
+        return (
+            f"data loss: the committed log entries on {names} conflict with those on the other followers. "
+            "Start all of the database's followers"
+        )
+    if not core.takeover.awaited:
+        count = len(core.members.current)
+        return (
+            f"waiting for {majority(count)} of {count} followers to accept this primary. "
+            "If this persists, check that the followers' nodes are running"
+        )
     absent = ", ".join(one.follower for one in core.takeover.awaited)
     if not core.takeover.is_blocked:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
-        f"not opening, to prevent data loss: entry {core.takeover.required} was confirmed, but the followers that "
-        f"answer lack it. A disk may have been restored from a snapshot. Start {absent}, or accept the loss with "
-        f"`raylite resolve {core.name}`"
+        f"the database stays closed to prevent data loss: log entry {core.takeover.required} was committed, but the "
+        f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
+        f"accept the loss with `raylite resolve {core.name}`"
     )
 
 
@@ -128,13 +137,17 @@ def _problems(core: PrimaryCore | None, now: float) -> list[str]:
     lost = [name for one, name in followers if one.refuses]
     return [
         *(
-            f"data loss: {member.follower} holds confirmed entries up to {mark} that this database lacks. Its log is "
-            f"kept, and it stores no new writes. Run `raylite resolve {core.name}` to save that state as a file"
+            f"data loss: {member.follower} holds committed log entries up to {mark} that this database lacks. "
+            f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
+            "follower's data as a SQLite file"
             for member, mark in leader.conflicts.items()
         ),
-        *(f"{one} does not answer" for one in silent),
-        *(f"{one} holds this database no more" for one in lost),
-        *(f"{one} has no room left on its disk" for one in leader.voters.low),
+        *(f"{one} does not respond. Check that its node is running and reachable" for one in silent),
+        *(
+            f"{one} has lost its log of this database. The primary rebuilds the log automatically"
+            for one in lost
+        ),
+        *(f"{one} has no space left on its disk. Free space on that disk" for one in leader.voters.low),
     ]
 
 
@@ -170,7 +183,9 @@ class Drill:
         """What the last one found, or why there was none, in words; "" if all was well."""
         found = self._last.found if self._last else None
         if found and found.problems:
-            return f"cold storage does not give this database back at {found.bookmark}: {'; '.join(found.problems)}"
+            return (
+                f"the restore test from cold storage failed at {found.bookmark}: {'; '.join(found.problems)}"
+            )
         return self._failed
 
     async def run(self) -> None:
@@ -185,7 +200,7 @@ class Drill:
             try:
                 await self.passed(await self._verify())
             except Error as error:
-                self._failed = f"cold storage could not be verified: {error}"
+                self._failed = f"cold storage could not be verified: {as_problem(error)}"
                 self._failures += 1
 
     async def passed(self, found: Verified) -> None:

@@ -30,8 +30,8 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
     if takeover.awaited:
         absent = ", ".join(one.follower for one in takeover.awaited)
         text = (
-            f"Took over without {absent} after a restart of followers. If a follower's disk was restored from a "
-            f"snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."
+            f"The primary took over without {absent} after other followers restarted. If a follower's disk was "
+            f"restored from a snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."
         )
         log.note(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
 

@@ -117,7 +117,7 @@ class WalReader:
             count = min(CHUNK_FRAMES, frames + 1 - first)
             data = os.pread(self._fd, count * FRAME_BYTES, end)
             if len(data) != count * FRAME_BYTES:
-                raise Corrupt("a WAL", f"frame {first}", f"the file ends before frame {frames}")
+                raise Corrupt("the WAL", f"frame {first}", f"the file ends before frame {frames}")
             end += len(data)
             self._recent = Recent(first, data)
             for frame in range(first, first + count):
@@ -127,11 +127,17 @@ class WalReader:
                 )
                 if salts != self._header.salts or ends_before or not page:
                     raise Corrupt(
-                        "a WAL", f"frame {frame}", f"it is not in a transaction that ends at {frames}"
+                        "the WAL",
+                        f"frame {frame}",
+                        f"the frame is not part of the transaction that ends at frame {frames}",
                     )
                 latest[page] = frame
         if not database_pages:
-            raise Corrupt("a WAL", f"frame {frames}", f"no commit ends there (the last: {self._frames})")
+            raise Corrupt(
+                "the WAL",
+                f"frame {frames}",
+                f"the frame is not a commit frame (the previous commit is at frame {self._frames})",
+            )
         self._frames = frames
         self._first_page = latest.get(1, self._first_page)
         self.size = self._end = end
@@ -149,7 +155,7 @@ class WalReader:
             return recent.data[offset : offset + PAGE_SIZE]
         page = os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES)
         if len(page) != PAGE_SIZE:
-            raise Corrupt("a WAL", f"frame {frame}", "the file ends before it")
+            raise Corrupt("the WAL", f"frame {frame}", "the file ends before this frame")
         return page
 
     def first_page(self) -> bytes | None:
@@ -253,7 +259,7 @@ class PrimaryFile:
         if known is not None:
             return known
         self._asked = (query,)
-        given_up = Execution([], False, StatementError("another attempt at this write was given up"))
+        given_up = Execution([], False, StatementError("the write was abandoned after its response was lost"))
         self._hand_on([self._writer.empty(self._notes([given_up]))])
         self._asked = ()
         return self._ran(given_up, before)
@@ -306,7 +312,10 @@ class PrimaryFile:
         begun, pause = commits.begun, _FIRST_PAUSE
         while commits.ended < begun:
             if boottime() > deadline:
-                raise Unreachable(str(self.database), "what it has committed is not in the log")
+                raise Unreachable(
+                    str(self.database),
+                    "the read timed out waiting for a concurrent write to be added to the log",
+                )
             machine.here.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
         return self._writer.whole
@@ -431,7 +440,7 @@ def decode_outcome(encoded: bytes) -> Execution:
             check_values(one.rows)
         return Execution(found.results, found.wrote, errors.decode(*found.error) if found.error else None)
     except (ValueError, TypeError, RecursionError) as error:
-        raise Corrupt("a write's outcome", f"its {len(encoded)} bytes", str(error)) from error
+        raise Corrupt("the stored result of a write", f"{len(encoded)} bytes", str(error)) from error
 
 
 class Replacement:

@@ -54,7 +54,7 @@ class Import:
     def begin(self, seconds: float) -> None:
         """From now on it runs; raises `OutcomeUnknown` if it did before."""
         if self.begun:
-            raise OutcomeUnknown(self.database, "this import was run already")
+            raise OutcomeUnknown(self.database, "this import has already been started")
         self.begun = True
         self.stop = Stop(min(seconds, limits.LONGEST_QUERY_SECONDS))
         self.load = Load(self.file.path, self.kind, self.stop.check)
@@ -62,15 +62,20 @@ class Import:
     async def write(self, request: WriteImport) -> None:
         """Takes bytes of the file."""
         if self.begun:
-            raise OutcomeUnknown(self.database, "this import was run already")
+            raise OutcomeUnknown(self.database, "this import has already been started")
         if request.offset < 0 or request.offset + len(request.data) > self.size:
-            raise ParameterError(f"bytes from {request.offset} on are not within the file's {self.size}")
+            raise ParameterError(
+                f"the chunk at offset {request.offset} does not fit in the import file of {self.size} bytes"
+            )
         await threads.run(self.file.write, request.data, request.offset)
 
     async def compare(self, digest: str) -> None:
         """Raises `ParameterError` unless what was written is what was sent."""
         if await threads.run(self.file.digest, self.stop.check) != digest:
-            raise ParameterError("the file's digest is another than at first: it changed while it was sent")
+            raise ParameterError(
+                "the file changed while it was being uploaded, so its checksum does not match",
+                "Stop writing to the file, then import it again.",
+            )
 
     async def end(self) -> None:
         """See `Transfer`."""
@@ -114,7 +119,7 @@ class Imports:
             case CloseTransfer():
                 return self._close(request.transfer)
             case _:
-                raise Unreachable(self._owner, "it does no such thing to an import")
+                raise Unreachable(self._owner, "this request is not valid for an import")
 
     async def stop(self) -> None:
         """Ends all that can be ended; to be awaited before the copy is closed."""
@@ -122,7 +127,13 @@ class Imports:
 
     async def _open(self, request: OpenImport) -> Opened:
         if not 0 <= request.size <= limits.TRANSFER_BYTES:
-            raise LimitExceeded("the file", request.size, limits.TRANSFER_BYTES, "bytes")
+            raise LimitExceeded(
+                "the size of the import file",
+                request.size,
+                limits.TRANSFER_BYTES,
+                "bytes",
+                "Import the data as several smaller SQL files.",
+            )
         self._transfers.reserve()
         try:
             file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
@@ -187,7 +198,7 @@ class PrimaryTransfers:
             return self._imports.answer(request, connection)
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
             return self._exports.answer(request)
-        raise Unreachable(self._name, "it does not know this import any more")
+        raise Unreachable(self._name, "the primary no longer has this import")
 
     async def stop(self) -> None:
         """Ends what is under way."""

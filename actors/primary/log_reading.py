@@ -37,7 +37,10 @@ class LogReading:
             async with asyncio.timeout(limits.CALL_SECONDS):
                 return await self._read(after, confirmed)
         except TimeoutError:
-            raise Unreachable("the durability followers", "none has answered what its log holds") from None
+            raise Unreachable(
+                "the durability followers",
+                f"no follower responded to a request for log entries within {limits.CALL_SECONDS:g} s",
+            ) from None
 
     async def _read(self, after: Bookmark, confirmed: bool) -> m.Pieces | m.Missing:
         while True:

@@ -1,7 +1,7 @@
 """How a primary keeps its database at five followers: it finds them, has lost ones join anew, and replaces others.
 
 Who the members are is in the log, so only the primary can change it. A newcomer has an empty log, and counts once it
-holds all that is confirmed and the members are changed (docs/architecture.md, Followers). With too many followers gone
+holds all that is confirmed and the members are changed (docs/internals/protocol.md). With too many followers gone
 there is no quorum to change the members, and nothing happens.
 """
 
@@ -56,17 +56,22 @@ class Replacing:
         if follower not in before:
             return ""
         if other in before:
-            raise NotAllowed(f"{other} in the place of {follower}", f"{other} is a member already.")
+            raise NotAllowed(
+                f"replacing {follower} with {other}",
+                f"Choose another replacement, because {other} is already a follower of this database.",
+            )
         self._wanted[follower], self.problem = other, ""
         try:
             async with asyncio.timeout(limits.REPLACING_SECONDS):
                 while follower in self._names():
                     if self.problem:
-                        raise Unreachable(f"a follower in the place of {follower}", self.problem)
+                        raise Unreachable(f"cannot replace {follower}", self.problem)
                     await asyncio.sleep(limits.REJOIN_SECONDS / 20)
         except TimeoutError:
             raise Unreachable(
-                f"the follower in the place of {follower}", "it has not caught up yet"
+                f"the replacement for {follower}",
+                f"the new follower did not catch up within {limits.REPLACING_SECONDS:g} s",
+                "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
             self._wanted.pop(follower, None)
@@ -91,7 +96,7 @@ class Replacing:
                     self._relay.keep_members()
             self.problem = await self._replace(leader, gone) if gone else ""
         except Error as error:
-            self.problem = str(error)
+            self.problem = error.summary
 
     def _gone(self, leader: Leader) -> Member | None:
         """Whom to replace: whoever somebody wants replaced, else the one that has been silent for longest."""
@@ -119,7 +124,7 @@ class Replacing:
             self._passed_over.add(newcomer.follower)
         name = wanted or await self._choose(leader, gone)
         if not name:
-            return f"{gone.follower} is gone, and there is no other follower to take its place: add a node"
+            return f"no spare follower is available to replace {gone.follower}. Add a node to the cluster"
         try:
             reply = await self._ask(name, m.Join(leader.database))
         except Error:

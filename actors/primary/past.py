@@ -133,7 +133,11 @@ class PrimaryPast:
         if archive is not None:
             return archive
         if not self._cold:
-            raise NotAllowed("Going back in time without cold storage", "Start the system with `--cold`.")
+            raise NotAllowed(
+                "using time travel, fork or verify without cold storage",
+                "Restart raylite with cold storage: pass a directory or URL to `raylite up --cold` "
+                "or `raylite.init(cold=...)`.",
+            )
         raise NotPrimary(self._database, 0)
 
 

@@ -1,4 +1,4 @@
-"""The primary of one database: queries in, entries out, answers once confirmed (docs/architecture.md, The primary)."""
+"""The primary of one database: queries in, entries out, answers once confirmed (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raylite.actors.core.piece import EntryWriter, Made
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.admission import Admission, WalRoom
-from raylite.actors.primary.archiving import Archiving, ConfirmedLog
+from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
 from raylite.actors.primary.duties import Duties, ask_for_rest, is_settled, reign_status
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.imports import PrimaryTransfers
@@ -148,7 +148,11 @@ class Primary(PastMethods, Service):
             self._room.bytes if self._room else 0,
             self.archiving.state() if self.archiving else None,
             self._duties.verified_seconds if self._duties else None,
-            [str(full or ""), self._problem, *(self._duties.problems if self._duties else [])],
+            [
+                as_problem(full) if full else "",
+                self._problem,
+                *(self._duties.problems if self._duties else []),
+            ],
             self.idleness.seconds,
             self.served.work,
         )
@@ -280,7 +284,8 @@ class Primary(PastMethods, Service):
             except Error as error:  # of cold storage, which refuses us, is another system's or damaged
                 if isinstance(error, Corrupt) and generation is not None:
                     generation.forget()  # it is this copy that is damaged
-                self._opening.failed(Unreachable(self.name, str(error)))
+                reason = f"the database cannot be opened: {as_problem(error)}"
+                self._opening.failed(Unreachable(self.name, reason))
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         engine = self._file.engine
         self._thread.watch(engine, self._stuck)
@@ -332,7 +337,11 @@ class Primary(PastMethods, Service):
     def _damaged(self, generation: Generation, error: Exception) -> None:
         """Ends this process: the next one builds the copy anew. Damage that comes back at once is in the log itself."""
         if generation.is_new and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
-            self._problem = f"its data is damaged, also in a copy that was just made anew: {error}"
+            cause = error.summary if isinstance(error, Error) else str(error)
+            self._problem = (
+                f"the database is still corrupt after the primary rebuilt its file: {cause}. "
+                "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
+            )
             if self._admission is None or not self._admission.is_lost:
                 return
         generation.forget()
@@ -383,7 +392,9 @@ class Primary(PastMethods, Service):
     def _await_end(self) -> None:
         """Whoever has this primary give everything up ends it soon, or else it starts anew."""
         unended = Unreachable(
-            self.name, f"nobody ended it within {limits.SETTLED_SECONDS:g} s after it had settled"
+            self.name,
+            "the primary is restarting, because it closed the database for hibernation or deletion "
+            f"and was not stopped within {limits.SETTLED_SECONDS:g} s",
         )
         if self._awaited_end is not None:  # whoever asked before asks again
             self._awaited_end.cancel()

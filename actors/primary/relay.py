@@ -228,7 +228,7 @@ class Relay:
         """What this follower answers, whatever its incarnation; raises an `Error`."""
         connection = self._link(member).connection
         if connection is None:
-            raise Unreachable(member.follower, "there is no connection to it")
+            raise Unreachable(member.follower, "the primary has no connection to this follower")
         return await connection.call(message, limits.CALL_SECONDS)
 
     # Events from the peers
@@ -399,7 +399,11 @@ class Relay:
             self._forget_former({peer_of(member) for member in self.core.contacts})
             self._carry_out(self.core.tick(boottime()))
             if self.core.is_stranded(boottime()):
-                raise Unreachable(self.core.name, "the log that it took over is nowhere any more")
+                raise Unreachable(
+                    self.core.name,
+                    "the primary is restarting, because no follower that responds has the log "
+                    "that it adopted during failover",
+                )
             await asyncio.sleep(limits.LEASE_SECONDS / 20)
 
     def _forget_former(self, contacts: set[str]) -> None:

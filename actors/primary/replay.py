@@ -54,7 +54,11 @@ async def _reach(read: Read, advance: Advance, generation: Generation, place: Bo
             generation = await _from_cold(read, advance, generation, found.base)
     generation = await _replay(read, generation, place)
     if generation.goal is not None:
-        raise Corrupt("a copy", str(generation.goal), f"it may hold parts of entries behind {place}")
+        raise Corrupt(
+            "the database file",
+            f"entry {generation.goal}",
+            f"the file may contain pages from log entries after {place}",
+        )
     return generation
 
 
@@ -69,7 +73,11 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
             return generation
     generation = await threads.run(advance, generation, base)
     if generation.certain == behind:
-        raise Unreachable("cold storage", f"followers have trimmed what follows {behind}, it holds nothing")
+        raise Unreachable(
+            "cold storage",
+            f"the log entries after {behind} are not in cold storage, and the followers have already discarded them. "
+            "If cold storage was moved or switched off, restart raylite with the original cold storage",
+        )
     return generation
 
 
@@ -78,7 +86,11 @@ async def _replay(read: Read, generation: Generation, place: Bookmark) -> Genera
         while replay.reached.digest != place.digest:
             found = await read(replay.reached)
             if isinstance(found, m.Missing) or not found.pieces:
-                raise Corrupt("a copy", str(replay.reached), "the log does not hold what it was at")
+                raise Corrupt(
+                    "the database file",
+                    f"entry {replay.reached}",
+                    "the followers' logs do not continue from the file's last entry",
+                )
             await threads.run(_write, replay, found.pieces, place)
     return generation
 

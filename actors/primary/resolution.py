@@ -34,7 +34,7 @@ class Resolution:
         takeover = self._core.takeover
         if not takeover.is_blocked:
             return []
-        done = self._audit(f"accepted the loss of entries up to {takeover.required}")
+        done = self._audit(f"accepted the loss of the missing log entries up to {takeover.required}")
         takeover.require(None)
         return [done]
 
@@ -56,13 +56,15 @@ class Resolution:
         done: list[str] = []
         for follower, held in zip(followers, answers, strict=True):
             if isinstance(held, Error):
-                done.append(f"could not check {follower}, which does not answer")
+                done.append(f"could not check {follower}, because it does not respond")
             elif isinstance(held, BaseException):
                 raise held
             elif isinstance(held, m.Holding) and not history.contains(held.confirmed):
                 path = await self._save(follower, held)
                 done.append(
-                    self._audit(f"saved the state of {follower} as {path} on {self._service.around.host()}")
+                    self._audit(
+                        f"saved the conflicting data of {follower} as {path} on {self._service.around.host()}"
+                    )
                 )
                 await self._service.ask_once(follower, m.Join(held.database, former=held.incarnation))
         return done
@@ -85,12 +87,18 @@ class Resolution:
             await self._restart_above(foreign.epoch)
             raise NotPrimary(self._core.name, self._core.epoch)
         await archiving.restart_from(take)
-        return [self._audit(f"took cold storage over from the history that ends at {foreign}")]
+        return [
+            self._audit(
+                f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
+            )
+        ]
 
     async def check_cold_storage(self, archiving: Archiving) -> list[str]:
         """Say so if the archive ends in another history."""
         foreign = await archiving.foreign_entry()
-        return [f"left cold storage alone, which holds another history up to {foreign}"] if foreign else []
+        if foreign is None:
+            return []
+        return [f"did not change cold storage, which holds a conflicting history up to {foreign}"]
 
     async def _restart_above(self, epoch: int) -> None:
         core = self._core
@@ -104,7 +112,12 @@ class Resolution:
             )
             await asyncio.gather(*requests, return_exceptions=True)
         finally:
-            self._service.crash_soon(Unreachable(self._service.name, "it restarts to take cold storage over"))
+            self._service.crash_soon(
+                Unreachable(
+                    self._service.name,
+                    "the primary is restarting in a higher epoch to resume uploads to cold storage",
+                )
+            )
 
     async def _save(self, follower: str, held: m.Holding) -> Path:
         """Build the database at the follower's last entry, which may have been acknowledged too."""
@@ -113,7 +126,7 @@ class Resolution:
             request = m.Read(held.database, held.incarnation, after, limits.READ_BYTES)
             reply = await self._service.ask_once(follower, request)
             if not isinstance(reply, m.Pieces | m.Missing):
-                raise Unreachable(follower, "it no longer has the conflicting log")
+                raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
         folder = self._service.place("lost")

@@ -21,6 +21,7 @@ from raylite.policies.query import Mode, Query, Statement, Texts
 
 Run = Callable[[Job, float, object], Awaitable[Ran]]
 """Runs a job on the file, by a deadline, for this holder of its thread."""
+_NOT_OPEN = "the current primary has no record of the transaction, probably because of a failover"
 
 
 class _Open(msgspec.Struct, eq=False):
@@ -41,7 +42,7 @@ class _Open(msgspec.Struct, eq=False):
 
 def _noted(query: Query) -> Query:
     """A transaction's first one, without its values, as people find it while that waits for its caller."""
-    sql = f"(waits for its caller, in a transaction that began with) {query.statements[0].sql}"
+    sql = f"(idle in a transaction that began with) {query.statements[0].sql}"
     return msgspec.structs.replace(query, statements=(Statement(sql),))
 
 
@@ -78,10 +79,10 @@ class Transactions:
         name = query.transaction.hex()
         before = self._open.get(name)
         if query.mode is Mode.ROLLBACK and before is not None and before.timer is None:
-            self._end(name, "its caller has left it")
+            self._end(name, "the client requested a rollback")
         elif query.mode is Mode.ROLLBACK and before is None and name not in self._ended:
             self._ended.note(
-                name, "its caller has left it"
+                name, "the client requested a rollback"
             )  # its first query may come yet: it waits for room
         if query.mode is Mode.COMMIT and (before is None or before.timer is None or query.step < before.step):
             return await self._run_again(query, deadline)
@@ -108,7 +109,9 @@ class Transactions:
                 self._await_next(name, one)
             else:
                 error = ran.execution.error if ran else None
-                one.ended = one.ended or (f"SQLite took it back: {error}" if error else "it has ended")
+                one.ended = one.ended or (
+                    f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
+                )
                 self._close(name, one, is_over=not is_open)
 
     async def _run_again(self, query: Query, deadline: float) -> Ran:
@@ -116,9 +119,8 @@ class Transactions:
         ran = await self._run(
             lambda file, seconds, refusal: file.run(query, seconds, refusal), deadline, None
         )
-        reason = self._ended.get(query.transaction.hex())
-        if reason and isinstance(ran.execution.error, TransactionLost):
-            error = TransactionLost(self._name, reason)
+        if isinstance(ran.execution.error, TransactionLost):
+            error = TransactionLost(self._name, self._ended.get(query.transaction.hex()) or _NOT_OPEN)
             return msgspec.structs.replace(ran, execution=Execution([], False, error))
         return ran
 
@@ -134,12 +136,12 @@ class Transactions:
     def cancel(self, number: int) -> None:
         """Ends the one whose first query had this number."""
         for name in [name for name, one in self._open.items() if one.begun_by.number == number]:
-            self._end(name, "somebody cancelled it")
+            self._end(name, "the transaction was cancelled")
 
     def stop(self) -> None:
         """Ends all of them."""
         for name in [*self._open]:
-            self._end(name, "the primary stops")
+            self._end(name, "the primary stopped")
 
     def _take(self, name: str, query: Query, caller: Connection | None) -> _Open:
         """The transaction, for its next query; a new one for its first. A COMMIT that did not run may come again."""
@@ -152,7 +154,9 @@ class Transactions:
                 caller.on_closed(lambda _: self._left(caller))
             return one
         if one is None or one.timer is None or query.step < one.step + (not commits):
-            unknown = "this primary does not know it, or has had this part of it"
+            unknown = (
+                _NOT_OPEN if one is None else "the primary received one of its queries twice or out of order"
+            )
             raise TransactionLost(self._name, self._ended.get(name, unknown))
         one.timer.cancel()
         one.step, one.timer, one.commits, one.runs = query.step, None, commits, False
@@ -161,9 +165,9 @@ class Transactions:
     def _await_next(self, name: str, one: _Open) -> None:
         """Its caller has so long to ask for more."""
         left, idle = one.ends_at - boottime(), limits.TRANSACTION_IDLE_SECONDS
-        reason = f"its caller asked nothing for {idle:g} s"
+        reason = f"the transaction was idle for {idle:g} s"
         if left < idle:
-            reason = f"it was open for {limits.TRANSACTION_SECONDS:g} s"
+            reason = f"the transaction reached the time limit of {limits.TRANSACTION_SECONDS:g} s"
         loop = asyncio.get_running_loop()
         one.timer = loop.call_later(max(0.0, min(left, idle)), self._end, name, reason)
 
@@ -171,7 +175,7 @@ class Transactions:
         """The connection has ended, and with it what began there."""
         self._callers.discard(caller)
         for name in [name for name, one in self._open.items() if one.caller is caller]:
-            self._end(name, "its caller's connection has ended")
+            self._end(name, "the client's connection to the primary was closed")
 
     def _end(self, name: str, reason: str) -> None:
         """Ends one from outside: at once, or when what is under way of it has come to an end."""

@@ -74,10 +74,19 @@ DEFAULTS: Final[tuple[str, ...]] = tuple(
 )
 """Statements that undo every SETTING."""
 
-_BATCH: Final = "Use `transaction()`, or `batch`: its statements are one transaction."
-_INSIDE: Final = "A query works inside its own database."
-_D1: Final = "D1 refuses it, too."
-_TEMPORARY: Final = "Use an ordinary table, or a WITH clause: replicas have no temporary objects."
+USE_TRANSACTION: Final = (
+    "In Python, use `batch()`, or `transaction()` with its `commit()` and `rollback()` methods. "
+    "On the command line, `raylite import` runs a SQL file as one transaction."
+)
+USE_SAVEPOINT: Final = (
+    "Savepoints work only as single statements inside an open transaction. "
+    "In Python, use `transaction()`, or use `batch()` if the statements only need to commit together."
+)
+_INSIDE: Final = "A query can access only its own database. Connect to each database separately."
+_NO_FILES: Final = "SQL cannot load code or access files on the server."
+_EXPORT: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
+_D1: Final = "Cloudflare D1 rejects this too, and the HTTP API follows D1's rules."
+_TEMPORARY: Final = "Use an ordinary table or a WITH clause instead."
 
 _ALWAYS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
@@ -189,9 +198,9 @@ class Authorizer:
             return NotAllowed("a temporary table, index, view or trigger", _TEMPORARY)
         if action == apsw.SQLITE_FUNCTION:
             name = (second or "").lower()
-            return NotAllowed(f"the function {name}", _INSIDE) if name in _FUNCTIONS else None
+            return NotAllowed(f"the function {name}", _NO_FILES) if name in _FUNCTIONS else None
         if first.lower() == _OPTIMIZE:
-            return NotAllowed(f"the table {_OPTIMIZE}", "Run PRAGMA optimize.")
+            return NotAllowed(f"the table {_OPTIMIZE}", "Run `PRAGMA optimize` instead.")
         if action == apsw.SQLITE_PRAGMA:
             return self._pragma(first.lower(), second, database)
         if action in {apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT}:
@@ -207,21 +216,19 @@ class Authorizer:
         """
         if value in _OFF:
             return apsw.SQLITE_IGNORE
-        self.refusal = NotAllowed(f"PRAGMA {_LIKE}", "GLOB matches case, and so does instr().")
+        self.refusal = NotAllowed(f"PRAGMA {_LIKE}", "For case-sensitive matching, use GLOB or instr().")
         return apsw.SQLITE_DENY
 
     def _attach(self, action: int, name: str) -> NotAllowed | None:
         if not self.vacuum:
             return NotAllowed("ATTACH" if action == apsw.SQLITE_ATTACH else "DETACH", _INSIDE)
-        return NotAllowed("VACUUM INTO", _INSIDE) if name else None
+        return NotAllowed("VACUUM INTO", _EXPORT) if name else None
 
     def _pragma(self, name: str, value: str | None, database: str | None) -> NotAllowed | None:
         use = PRAGMAS.get(name)
         if use is None or database not in {None, "main"} or (use is Use.SHOW and value is not None):
             shown = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"
-            return NotAllowed(
-                shown, "raylite sets this itself; docs/architecture.md lists the PRAGMAs that pass."
-            )
+            return NotAllowed(shown, "See docs/guides/sql.md for the PRAGMAs that raylite supports.")
         if name == FOREIGN_KEYS:
             self.foreign_keys = value
         self.settings = self.settings or (use is Use.SETTING and value is not None)
@@ -233,7 +240,7 @@ def _of_d1(action: int, first: str, second: str | None) -> NotAllowed | None:
     if action == apsw.SQLITE_PRAGMA and not d1_rules.pragma_passes(first.lower(), second):
         return NotAllowed(f"PRAGMA {first}", _D1)
     if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.module_passes(second or ""):
-        return NotAllowed(f"a virtual table of {second}", _D1)
+        return NotAllowed(f"the virtual table module {second}", _D1)
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
     if action in _SCHEMA and not d1_rules.name_passes(name or ""):
         return NotAllowed(f"the name {name}", _D1)
@@ -242,5 +249,5 @@ def _of_d1(action: int, first: str, second: str | None) -> NotAllowed | None:
 
 def _by_hand(action: int, operation: str) -> NotAllowed:
     if action == apsw.SQLITE_TRANSACTION:
-        return NotAllowed(operation, _BATCH)
-    return NotAllowed("SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", _BATCH)
+        return NotAllowed(operation, USE_TRANSACTION)
+    return NotAllowed("SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", USE_SAVEPOINT)

@@ -183,7 +183,7 @@ class Engine:
             return Execution([], False, error)
         trace, problem = self._trace, None
         if query.only_reads:
-            refusal = StatementError("attempt to write by who may only read", apsw.SQLITE_READONLY, -1)
+            refusal = StatementError("attempt to write with read-only access", apsw.SQLITE_READONLY, -1)
         trace.on_loop = self.on_loop
         trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
         self._commits.holds = query.mode is not Mode.SCRIPT
@@ -295,7 +295,7 @@ class Engine:
                 return frames, copied
             # SQLite knows no WAL before its first read.
             self._own.number("SELECT count(*) FROM sqlite_schema")
-        raise Corrupt("the database file", self._path, "SQLite finds no WAL")
+        raise Corrupt("the database file", self._path, "SQLite cannot find the WAL")
 
     @property
     def commits(self) -> Commits:
@@ -360,7 +360,7 @@ class Engine:
         mode = self._own.repeatable("PRAGMA journal_mode")
         if mode != [("wal",)] and not self._judges:
             connection.close(True)
-            raise Corrupt("the database file", self._path, f"journal mode {mode}, not wal")
+            raise Corrupt("the database file", self._path, f"the journal mode is {mode}, not WAL")
         self._size = Size(self._path, connection, self._own, self._reader)
         self._commits.noted = self._size.committed
 
@@ -392,7 +392,7 @@ class Engine:
             self._own.once(BEGIN)
             self.is_open = True
         if not self.is_open:
-            raise TransactionLost(self._path, "it is not open")
+            raise TransactionLost(self._path, "the transaction is not open")
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
@@ -484,7 +484,7 @@ class Engine:
             return
         if not is_on(value) and (self._has_written or self._trace.wrote):
             raise NotAllowed(
-                "PRAGMA foreign_keys=OFF after a write of the same transaction",
+                "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
             )
         enforce_foreign_keys(self._connection, is_on(value))
@@ -557,7 +557,10 @@ class Engine:
         self._own.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
 
     def _given_up(self) -> Error:
-        return Unreachable(self._path, "an earlier commit could not be handed on")
+        return Unreachable(
+            self._path,
+            "the primary no longer uses this file, because an earlier write could not be added to the log",
+        )
 
 
 def _never(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:

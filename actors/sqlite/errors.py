@@ -41,7 +41,9 @@ def translate(error: Exception, path: str) -> Error:
         case Error():
             return error
         case UnicodeDecodeError():
-            return StatementError("the result holds text that is not UTF-8; select it CAST(... AS BLOB)")
+            return StatementError(
+                "the result contains text that is not valid UTF-8; select the value with CAST(... AS BLOB)"
+            )
         case apsw.BindingsError():
             return ParameterError(str(error).rstrip(" .!").replace("  ", " "))
         case apsw.Error():
@@ -55,26 +57,31 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
     if code == apsw.SQLITE_CORRUPT_VTAB:  # of FTS5, when its content was changed without its index
-        message += " (a virtual table does not fit its content, rebuild it)"
+        message += " (a virtual table's index does not match its content; rebuild the index)"
         return StatementError(message, code, offset_of(error))
     if isinstance(error, _CORRUPT) or code in _UNREADABLE:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return _too_large()
     if isinstance(error, _DISK):
-        return StorageFull(path, f"{message} (SQLite result {code})")
+        return StorageFull(path, f"{message} (SQLite error code {code})")
     if isinstance(error, _BUSY):
         return Unreachable(path, message)
     if isinstance(error, apsw.TooBigError):
         message += (
-            f": a value may have {limits.VALUE_BYTES} bytes, a row {limits.ROW_BYTES}, in a result of many columns "
-            "fewer, "
+            f": the limits are {limits.SQL_BYTES:,} bytes per SQL statement, {limits.ROW_BYTES:,} per row and "
+            f"{limits.VALUE_BYTES:,} per value, or less per value in a result with many columns"
         )
-        message += f"a statement {limits.SQL_BYTES}"
     return StatementError(message, code, offset_of(error))
 
 
 def _too_large() -> LimitExceeded:
     """The same query needs as much anywhere: nobody is to repeat it."""
     size = limits.SQLITE_HEAP_BYTES
-    return LimitExceeded("the memory that the statement needs", size, size, "bytes or more")
+    return LimitExceeded(
+        "the memory that the statement needs",
+        size,
+        size,
+        "bytes or more",
+        "Process fewer or smaller rows in each statement.",
+    )

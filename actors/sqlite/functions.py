@@ -150,9 +150,11 @@ def _matches(text: object, pattern: str | None) -> bool | None:
     if text is None or pattern is None:
         return None
     if len(pattern) > limits.PATTERN_CHARACTERS:
-        raise ValueError(f"a pattern may have {limits.PATTERN_CHARACTERS} characters")
+        raise ValueError(f"a regular expression can have at most {limits.PATTERN_CHARACTERS} characters")
     if _counted_depth(pattern) > limits.PATTERN_DEPTH:
-        raise ValueError(f"a pattern may have {limits.PATTERN_DEPTH} counted groups, each in the other")
+        raise ValueError(
+            f"a regular expression can nest at most {limits.PATTERN_DEPTH} groups that have a repeat count"
+        )
     re.compile(pattern)  # what is wrong for that is wrong here
     search: Callable[..., object] = importlib.import_module("regex").search
     same = _ONLY_THERE.sub(lambda found: found["more"] or f"{found[0][:-1]}\\{found[0][-1]}", pattern)
@@ -181,4 +183,6 @@ def _checked(function: Callable[..., Any], *values: Any) -> Any:
         return result
     if isinstance(result, int) and result in _INTEGERS:
         return result
-    raise apsw.SQLError(f"user-defined function returned a {type(result).__name__} that SQLite cannot hold")
+    raise apsw.SQLError(
+        f"user-defined function returned a value of type {type(result).__name__} that SQLite cannot store"
+    )

@@ -8,6 +8,7 @@ from typing import Final
 
 import apsw
 
+from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
 from raylite.actors.sqlite.connection import Connection, immutable, overwrite, viewed
 from raylite.actors.sqlite.engine import Engine, Execution
 from raylite.actors.sqlite.errors import CAUGHT, translate
@@ -73,7 +74,10 @@ class LoadingEngine(Engine):
             if refusal is not None:
                 raise refusal.with_traceback(None)
             if self._own.number("SELECT count(*) FROM sqlite_schema"):
-                raise NotAllowed("a SQLite file into a database that has tables", "Import it into a new one.")
+                raise NotAllowed(
+                    "importing a SQLite file into a database that is not empty",
+                    "Import the file into a new database.",
+                )
             adopt(load, self._connection, self._commits.begins)
             self._commit_told()
         except CAUGHT as caught:
@@ -113,7 +117,11 @@ class LoadingEngine(Engine):
     def _load(self, text: Text) -> None:
         self._run_script(text.sql)
         if not self._connection.in_transaction:
-            raise Unreachable(self._path, "a statement ended the transaction of the whole file")
+            raise Unreachable(
+                "the import",
+                "a statement in the file ended the transaction that the import runs in",
+                "Remove that statement, then import the file again.",
+            )
 
     def _load_failed(self, caught: Exception, text: Text) -> Error:
         """Takes all back; the error, with the line where there is one. text: with line 0 behind the last."""
@@ -147,12 +155,16 @@ def _located(error: Error, text: Text, at: int) -> Error:
     if isinstance(error, StatementError) and "of the file" not in error.message:
         return type(error)(f"{where}: {error.message}", error.code, error.offset)
     if isinstance(error, NotAllowed):
-        return NotAllowed(f"{where}: {error.what}", error.instead)
+        instead = error.instead
+        if instead in (USE_TRANSACTION, USE_SAVEPOINT):
+            instead = "An import runs as one transaction, so the file cannot use ROLLBACK or savepoints."
+        return NotAllowed(f"{where}: {error.what}", instead)
     return error
 
 
 _WANTED: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """What connections that are open on the target, here and at replicas, cannot take another value of."""
+_AS_SQL: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
 _RESERVED_AT: Final = 20
 _PROGRESS_STEPS: Final = 100_000
 
@@ -205,7 +217,10 @@ def _examine(load: Load, source: apsw.Connection) -> None:
 
     with translated(load.path), load.path.open("rb") as file:
         if file.read(_RESERVED_AT + 1)[_RESERVED_AT:] != b"\0":
-            raise ParameterError("the SQLite file keeps bytes at the end of its pages for an extension")
+            raise ParameterError(
+                "the SQLite file reserves bytes in each page for an extension, such as encryption or checksums",
+                _AS_SQL,
+            )
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     source.set_progress_handler(check, _PROGRESS_STEPS)
@@ -213,7 +228,7 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     try:
         _judge(viewed(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
-        raise ParameterError(f"the SQLite file is damaged: {error}") from error
+        raise ParameterError(f"the SQLite file is corrupt: {error}") from error
     except apsw.InterruptError:
         raise stopped[0] from None
     finally:
@@ -224,7 +239,9 @@ def _judge(source: Connection) -> None:
     for name, wanted in _WANTED:
         [(found,)] = source.execute(f"PRAGMA {name}")
         if found != wanted:
-            raise ParameterError(f"the SQLite file's {name} is {found!r}, not {wanted!r}")
+            raise ParameterError(
+                f"the SQLite file's {name} is {found!r}, but raylite requires {wanted!r}", _AS_SQL
+            )
     problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
     if problems != ["ok"]:
-        raise ParameterError(f"the SQLite file is damaged: {'; '.join(problems)}")
+        raise ParameterError(f"the SQLite file is corrupt: {'; '.join(problems)}")

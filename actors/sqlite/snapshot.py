@@ -76,7 +76,9 @@ class Snapshot:
     def _copy(self, target: Path, copied: Callable[[int], None]) -> None:
         def advanced(size: int) -> None:
             if self._wal_bytes() >= self._most_wal_bytes:
-                raise Overloaded(f"{self._database}: bytes written while it was copied", self._most_wal_bytes)
+                most = self._most_wal_bytes
+                what = f"copying {self._database} was aborted, because concurrent writes grew its WAL to {most:,} bytes"
+                raise Overloaded(what, most, "Try again when the database receives fewer writes.")
             copied(size)
 
         try:

@@ -103,7 +103,13 @@ def _pieces(file: BinaryIO) -> Iterator[bytes]:
         line += waiting.count(b"\n", 0, at)
         waiting = waiting[at:]
         if len(waiting) > limits.SQL_BYTES:
-            raise LimitExceeded(f"the statement in line {line}", len(waiting), limits.SQL_BYTES, "bytes")
+            raise LimitExceeded(
+                f"the statement at line {line} of the file",
+                len(waiting),
+                limits.SQL_BYTES,
+                "bytes",
+                "Split the statement, or check it for an unclosed quote or comment.",
+            )
     if waiting:
         yield waiting
 
@@ -155,9 +161,9 @@ def _decoded(piece: bytes, line: int) -> str:
     nul = piece.find(b"\0")
     if nul >= 0:
         where = line + piece.count(b"\n", 0, nul)
-        raise StatementError(f"line {where} of the file holds a NUL character")
+        raise StatementError(f"line {where} of the file contains a NUL character")
     try:
         return piece.decode()
     except UnicodeDecodeError as error:
         where = line + piece.count(b"\n", 0, error.start)
-        raise StatementError(f"line {where} of the file holds bytes that are not UTF-8") from error
+        raise StatementError(f"line {where} of the file contains bytes that are not valid UTF-8") from error

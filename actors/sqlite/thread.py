@@ -61,7 +61,7 @@ class _Job(Generic[T]):
             self._error = error
 
     def refuse(self, name: str) -> None:
-        self._error = Unreachable(name, "its thread is stopping")
+        self._error = Unreachable(name, "the database thread is stopping")
 
     def give_up(self, error: Error) -> None:
         """Tells who waits, though the thread has not ended it; from the loop."""
@@ -190,7 +190,7 @@ class DatabaseThread:
         future that is cancelled before its job's turn keeps that from running; later it only drops the result.
         """
         if self._stopping:
-            raise Unreachable(self._name, "its thread is stopping")
+            raise Unreachable(self._name, "the database thread is stopping")
         future: asyncio.Future[T] = self._loop.create_future()
         self.waiting += 1
         self._put(holder, _Job(job, future))
@@ -218,7 +218,7 @@ class DatabaseThread:
         assert not self.waiting, "its thread may be using what the job does"
         assert self.holder is None, "what it has done may be taken back"
         if self._stopping:
-            raise Unreachable(self._name, "its thread is stopping")
+            raise Unreachable(self._name, "the database thread is stopping")
         if self._bounded is not None:
             self._bounded.on_loop = True
         try:
@@ -231,7 +231,9 @@ class DatabaseThread:
     def run_query(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """As `run`, for a client: raises `Overloaded` when `limit` jobs wait or run already."""
         if self.waiting >= self._limit:
-            raise Overloaded(self._name, self._limit)
+            raise Overloaded(
+                f"the query queue of thread {self._name!r} is full ({self._limit:,} queries)", self._limit
+            )
         return self.run(job)
 
     def watch(self, bounded: Bounded, stuck: Callable[[Error], None]) -> None:
@@ -252,7 +254,7 @@ class DatabaseThread:
         try:
             await asyncio.wait_for(asyncio.shield(self._stopped), seconds)
         except TimeoutError:
-            raise Unreachable(self._name, f"its thread is still busy after {seconds} s") from None
+            raise Unreachable(self._name, f"the database thread did not stop within {seconds:g} s") from None
         self._thread.join()
 
     def _main(self) -> None:
@@ -296,7 +298,11 @@ class DatabaseThread:
         running = self._running
         if late > limits.STUCK_SECONDS and running is not None:
             error = LimitExceeded(
-                "the time of a statement that nothing ends", round(late, 1), 0, "seconds too long"
+                "the time needed to interrupt a timed-out statement",
+                round(late, 3),
+                limits.STUCK_SECONDS,
+                "seconds",
+                "raylite restarts the actor that ran the statement. Simplify the statement before you run it again.",
             )
             running.give_up(error)
             stuck, self._stuck = self._stuck, _ignore

@@ -47,6 +47,7 @@ _LOOP_STEPS: Final = 250
 """The same on an event loop, which hears nobody meanwhile. A step may be a function of a long text."""
 _ROWS: Final = 16
 """Of values that one statement runs with, one after the other, between two looks at the clock."""
+_PAGINATE: Final = "Return fewer rows or columns in each query, for example with LIMIT."
 _STATEMENT_BYTES: Final = 256
 """What one statement's result without rows is charged."""
 _NAMES_BYTES: Final = 4096
@@ -257,7 +258,9 @@ class Tracer:
                 self._current.rows.append(row)
                 self._rows += 1
                 if self._rows > limits.RESULT_ROWS:
-                    self._interrupt(LimitExceeded("the result", self._rows, limits.RESULT_ROWS, "rows"))
+                    self._interrupt(
+                        LimitExceeded("the result", self._rows, limits.RESULT_ROWS, "rows", _PAGINATE)
+                    )
                 self._charge(row_bytes(row) + self._repeated)
         except (UnicodeDecodeError, MemoryError):
             self._roll_back_statement(rows)
@@ -364,7 +367,7 @@ class Tracer:
             self.scanned += self._scanned
             return
         if current is None:
-            raise StatementError("the text holds no SQL statement", 1, 0)
+            raise StatementError("the query contains no SQL statement", 1, 0)
         current.duration = boottime() - current.started
         current.changes = self._connection.total_changes() - current.changes
         # SQLite's own count is that of an earlier statement if this one changed nothing.
@@ -414,7 +417,7 @@ class Tracer:
         most = limits.RESULT_BYTES if self._measures is None else limits.D1_RESULT_BYTES
         if self.bytes <= most:
             return
-        error = LimitExceeded("the result", self.bytes, most, "bytes")
+        error = LimitExceeded("the result", self.bytes, most, "bytes", _PAGINATE)
         if self._current is None:
             raise error
         self._interrupt(error)
@@ -446,15 +449,22 @@ class Tracer:
 
     def _allow_vacuum(self) -> None:
         if self.mode is not Mode.RUN:
-            raise NotAllowed(f"VACUUM in a {self.mode}", "Run it as a statement by itself.")
+            raise NotAllowed(
+                f"VACUUM in a {'script' if self._script else 'batch'}",
+                'In Python, run `db.prepare("VACUUM").run()`. '
+                "On the command line, run `raylite execute NAME --session first-primary --command VACUUM`.",
+            )
         self._authorizer.vacuum = True
         self._commits.begins()  # SQLite's hook is silent here
 
     def _check_alone(self) -> None:
         rest = self.rest()
         if self._has_statement(rest):
-            instead = "Send each by itself, several in a `batch`, or a whole file as a script with `exec`."
-            raise NotAllowed("more than one statement in one text", instead)
+            instead = (
+                "Send the statements one at a time. To send several together, use `batch()` or `exec()` in Python, "
+                "or `raylite execute` without `--session` or `--at`."
+            )
+            raise NotAllowed("more than one statement in a query", instead)
         self._authorizer.refusal = None
 
     def _has_statement(self, sql: str) -> bool:
@@ -478,7 +488,13 @@ class Tracer:
 
     def _too_long(self) -> Error:
         took, allowed = boottime() - self._began, max(0.0, self._end - self._began)
-        return LimitExceeded("the statement's time", round(took, 3), round(allowed, 3), "seconds")
+        advice = (
+            "Add an index or split the work. A statement or batch can run until its request or transaction times "
+            f"out, and for at most {limits.STATEMENT_SECONDS:g} s."
+        )
+        if self._loading:
+            advice = "Import the data as several smaller SQL files."
+        return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)
 
     def _expired(self) -> bool:
         if self._number in _cancelled:

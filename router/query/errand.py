@@ -69,18 +69,7 @@ OF_THE_QUERY = (
 )
 """What a primary says of a query that it ran, and says again when it is repeated."""
 
-
-def text(error: Error) -> str:
-    """An error in a few words, as the reason of another one."""
-    match error:
-        case Unreachable():
-            return f"{error.what}: {error.reason}"
-        case NotPrimary():
-            return f"its primary of epoch {error.epoch} reigns no more, and no other answers"
-        case OutcomeUnknown():
-            return f"{error.database}: {error.reason}"
-        case _:
-            return str(error)
+_SEE_STATUS: Final = "Run `raylite status` to see why the database is unavailable"
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -203,7 +192,7 @@ class Errand:
         self._is_read = not query.key and (bool(query.at) or learned.reads(query))
         number, key, since = next(_numbers), query.key, query.since
         if key:
-            self._doubt = OutcomeUnknown(name, "the answer to an earlier attempt was lost")
+            self._doubt = OutcomeUnknown(name, "the response to an earlier attempt at this write was lost")
         elif not self._is_read and query.mode is not Mode.SCRIPT:
             # So it can be sent again if its answer is lost. A script is many transactions, and goes as it is.
             key, since = machine.here.token(KEY_BYTES), max(learned.newest, query.bookmark)
@@ -277,7 +266,7 @@ class Errand:
     # Trouble
 
     def _take_trouble(self) -> None:
-        self._last: Error = Unreachable(self._name, "nobody says who serves it")
+        self._last: Error = Unreachable(self._name, "the location of the primary is not known")
         self._task = self._loop.create_task(self._run())
 
     async def _run(self) -> None:
@@ -293,7 +282,7 @@ class Errand:
             asyncio.CancelledError,
         ) as error:  # a fault, or the event loop ends: nobody waits for ever
             if not self.reply.done():
-                ended = OutcomeUnknown(self._name, "this process left the system")
+                ended = OutcomeUnknown(self._name, "the client shut down before the response arrived")
                 self.reply.set_exception(error if isinstance(error, Exception) else ended)
             raise
         finally:
@@ -450,7 +439,7 @@ class Errand:
         if isinstance(outcome, Failure):
             return outcome
         if isinstance(error, NoReply):
-            raise OutcomeUnknown(self._name, text(error)) from error
+            raise OutcomeUnknown(self._name, error.summary) from error
         raise error
 
     def _goes_on(self, error: Error, *, others: bool) -> bool:
@@ -468,26 +457,28 @@ class Errand:
     def _overdue(self) -> Error:
         """What the caller gets when somebody kept it waiting for longer than he should."""
         silent = ", ".join([self._asked, *self._pending.values()]).strip(", ")
-        late = f"{silent}: no reply within {self._query.seconds:g} s"
+        late = f"{silent} did not respond within {self._query.seconds:g} s"
         if self._asked:
-            return OutcomeUnknown(self._name, late)
+            return OutcomeUnknown(self._name, f"{late}. {_SEE_STATUS}")
         if self._doubt is not None:
-            return self._unknown(self._doubt)
+            return self._unknown(self._doubt, timed_out=True)
         return Unreachable(self._name, late) if silent else self._verdict()
 
     def _verdict(self) -> Error:
         """What the caller gets whose time is up."""
         if self._doubt is not None:
-            unknown = self._unknown(self._doubt)
+            unknown = self._unknown(self._doubt, timed_out=True)
             unknown.__cause__ = self._last
             return unknown
         if isinstance(self._last, LOST):
-            return Unreachable(self._name, f"no answer within {self._query.seconds:g} s ({text(self._last)})")
+            reason = f"the query timed out after {self._query.seconds:g} s. Last error: {self._last.summary}"
+            return Unreachable(self._name, reason, f"{_SEE_STATUS}, then try again.")
         return self._last
 
-    def _unknown(self, doubt: OutcomeUnknown) -> OutcomeUnknown:
+    def _unknown(self, doubt: OutcomeUnknown, *, timed_out: bool = False) -> OutcomeUnknown:
         """What the caller gets if an attempt may have run, and nobody says what came of it."""
-        return OutcomeUnknown(self._name, text(doubt))
+        reason = doubt.reason if doubt.database == self._name else doubt.summary
+        return OutcomeUnknown(self._name, f"{reason}. {_SEE_STATUS}" if timed_out else reason)
 
     @property
     def _deadline(self) -> float:

@@ -42,12 +42,12 @@ async def status_of(system: LocalSystem, name: str) -> ActorStatus:
 
 async def are_low(system: LocalSystem, *indexes: int) -> None:
     """Waits until the primary has heard from these followers, and no others, that they have no room."""
-    names = {f"follower:{index} has no room left on its disk" for index in indexes}
+    names = {f"follower:{index} has no space left on its disk. Free space on that disk" for index in indexes}
 
     async def heard() -> bool:
         problems = (await status_of(system, PRIMARY)).problems
-        answering = not any("does not answer" in one for one in problems)
-        return answering and {one for one in problems if "no room" in one} == names
+        answering = not any("does not respond" in one for one in problems)
+        return answering and {one for one in problems if "no space" in one} == names
 
     await until(heard)
 
@@ -76,7 +76,7 @@ def test_two_followers_without_room_hold_nothing_up_and_a_third_ends_writes_at_o
         assert time.monotonic() - began < 1
         read = await system.query(PRIMARY, "SELECT group_concat(a) FROM t")
         assert read.results[0].rows == [("1",)]
-        assert "free space" in (await status_of(system, "follower:2")).problems[0]
+        assert "Free space" in (await status_of(system, "follower:2")).problems[0]
         disks[0].room = PLENTY
         await writes_again(system, 3)
         await are_low(system, 1, 2)
@@ -90,9 +90,7 @@ def test_a_transaction_that_fills_the_disks_is_confirmed_once_there_is_room(tmp_
         disks = [await shrink(system, index, LITTLE) for index in range(2)]
         disks.append(await shrink(system, 2, limits.SEGMENT_BYTES))
         await are_low(system, 0, 1)
-        with pytest.raises(
-            OutcomeUnknown, match="no room left on the disks of follower:0, follower:1, follower:2"
-        ):
+        with pytest.raises(OutcomeUnknown, match="no disk space left on follower:0, follower:1, follower:2"):
             await system.query(
                 PRIMARY, f"{NUMBERS} INSERT INTO t SELECT i, randomblob(1000000) FROM n", seconds=30
             )
@@ -236,7 +234,7 @@ def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) ->
             return bool(system.around.crashes)
 
         await until(ended)
-        assert "does not hold" in str(system.around.crashes.pop())
+        assert "does not have this replica's last log entry" in str(system.around.crashes.pop())
         await system.end(REPLICA)
         await copies_agree(primary, system.start_replica("weur"))
 

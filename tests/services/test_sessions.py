@@ -199,7 +199,7 @@ def test_scripts_and_batches_are_checked_whole(weur: Database) -> None:
     with pytest.raises(StatementError):
         weur.exec("SELEC 1; INSERT INTO x VALUES (1)")
     assert newest(weur) == before
-    with pytest.raises(PartlyApplied, match="those before it stay"):
+    with pytest.raises(PartlyApplied, match="The statements before it were committed"):
         weur.exec("INSERT INTO x VALUES (7); SELEC 1; INSERT INTO x VALUES (8)")
     assert weur.prepare("SELECT group_concat(a) AS a FROM x").first("a") == "7"
 

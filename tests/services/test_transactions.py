@@ -171,7 +171,7 @@ def test_what_sqlite_takes_back_by_itself_is_lost(shop: Database) -> None:
     take(tx)
     with pytest.raises(ConstraintError):
         tx.prepare("INSERT OR ROLLBACK INTO stock VALUES (1, 1)").run()
-    with pytest.raises(TransactionLost, match="SQLite took it back"):
+    with pytest.raises(TransactionLost, match="rolled back: a statement failed"):
         take(tx)
     assert left(shop) == 5
 

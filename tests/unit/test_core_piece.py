@@ -121,7 +121,7 @@ def test_a_piece_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
 def test_pages_that_no_database_of_that_size_has_are_refused(numbers: tuple[int, ...]) -> None:
     """Whoever writes them to a file would write before its beginning, or make it larger than it says."""
     header = Header(Kind.WRITE, True, 1, 1, 0, 5, 4, 3)
-    with pytest.raises(Corrupt, match="not in order"):
+    with pytest.raises(Corrupt, match="out of order"):
         decode_pages(encode(header, Pages(numbers, [b"page"] * len(numbers))))
 
 

@@ -249,7 +249,7 @@ def test_a_script_keeps_what_came_before_the_statement_that_failed(
         database.writer, f"INSERT INTO t VALUES (1, 'a'); {last}; {bad}; INSERT INTO t VALUES (3, 'c')"
     )
     assert isinstance(failed.error, PartlyApplied)
-    assert "number 3" in str(failed.error)
+    assert "Statement 3 failed" in str(failed.error)
     assert "Nothing was" not in str(failed.error)
     assert len(failed.results) == 2
     assert len(database.commits) == (2 if "INSERT" in last else 1)
@@ -314,7 +314,7 @@ def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
         run(engine, "CREATE TABLE t (a)")
     after = run(engine, "SELECT 1")
     assert isinstance(after.error, Unreachable)
-    assert "handed on" in str(after.error)
+    assert "could not be added to the log" in str(after.error)
     engine.close()
 
 
@@ -368,7 +368,7 @@ def test_only_an_existing_database_in_wal_mode_opens(tmp_path: Path) -> None:
     plain = connect(str(tmp_path / "plain"), apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)
     plain.execute("CREATE TABLE t (a)")
     plain.close()
-    with pytest.raises(Corrupt, match="not wal"):
+    with pytest.raises(Corrupt, match="not WAL"):
         Engine.writer(str(tmp_path / "plain"))
     (tmp_path / "junk").write_bytes(b"junk" * 4096)
     with pytest.raises(Corrupt):
@@ -615,4 +615,4 @@ def test_an_index_that_does_not_fit_its_content_is_no_damage_to_the_file(databas
     run(database.writer, "DELETE FROM docs")
     error = run(database.writer, "SELECT * FROM found WHERE found MATCH 'one'").error
     assert isinstance(error, StatementError)
-    assert "rebuild it" in str(error)
+    assert "rebuild the index" in str(error)

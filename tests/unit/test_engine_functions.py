@@ -95,12 +95,12 @@ def test_indexes_and_checks_may_call_them(engine: Engine, path: Path) -> None:
     [
         ("lpad('x', 'y', 'z')", "raised exception"),
         ("var_pop('x')", "raised exception"),
-        ("repeat(9223372036854775807, 4)", "cannot hold"),
+        ("repeat(9223372036854775807, 4)", "cannot store"),
         ("repeat('abc', 99999999999)", "too big"),
         ("repeat(x'00', 99999999999)", "too big"),
         ("lpad('a', 99999999999, x'62')", "too big"),
         ("django_regexp(repeat('a', 60) || '!', '^(a|aa)+$')", "TimeoutError"),
-        (f"django_regexp('a', '{'(' * 5}a{'){1,9}' * 5}')", "counted groups"),
+        (f"django_regexp('a', '{'(' * 5}a{'){1,9}' * 5}')", "groups that have a repeat count"),
     ],
 )
 def test_what_one_cannot_do_is_the_statement_s_error(engine: Engine, text: str, message: str) -> None:

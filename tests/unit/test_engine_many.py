@@ -80,14 +80,14 @@ def test_rows_that_it_returns_are_dropped(engine: Engine) -> None:
             "row 3: UNIQUE constraint failed: t.name",
         ),
         ([(1, "ada"), (2, "bob", 3)], ParameterError, "row 2: "),
-        ([(1, "ada"), (2, "b\0b")], ParameterError, "row 2: parameter 2: NUL"),
+        ([(1, "ada"), (2, "b\0b")], ParameterError, "row 2: parameter 2: the string contains a NUL"),
         (
             [(1, "ada"), (1 << 63, "bob")],
             ParameterError,
-            "row 2: parameter 1: 9223372036854775808 is past 64 bits",
+            "row 2: parameter 1: 9223372036854775808 does not fit in a signed 64-bit integer",
         ),
-        ([], ParameterError, "no rows"),
-        ([(n, None) for n in range(limits.MANY_ROWS + 1)], LimitExceeded, "100000"),
+        ([], ParameterError, "at least one row"),
+        ([(n, None) for n in range(limits.MANY_ROWS + 1)], LimitExceeded, "limit: 100,000"),
     ],
 )
 def test_after_an_error_which_names_its_row_nothing_stays(

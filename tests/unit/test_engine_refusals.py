@@ -119,12 +119,12 @@ def test_foreign_keys_are_on(tmp_path: Path) -> None:
     [
         ((), "uses 1 and there are 0"),
         ((1, 2), "uses 1 and there are 2"),
-        ((1 << 63,), "parameter 1: 9223372036854775808 is past 64 bits"),
-        ((-(1 << 63) - 1,), "parameter 1: -9223372036854775809 is past 64 bits"),
-        ((1 << 4000,), "an integer of 4001 bits is past 64 bits"),
-        (("\ud800",), "a lone surrogate at index 0"),
-        (("é\udfff",), "a lone surrogate at index 1"),
-        (("ab\0c",), "NUL at index 2"),
+        ((1 << 63,), "parameter 1: 9223372036854775808 does not fit in a signed 64-bit integer"),
+        ((-(1 << 63) - 1,), "parameter 1: -9223372036854775809 does not fit in a signed 64-bit integer"),
+        ((1 << 4000,), "an integer of 4001 bits does not fit in a signed 64-bit integer"),
+        (("\ud800",), "the lone surrogate at index 0"),
+        (("é\udfff",), "the lone surrogate at index 1"),
+        (("ab\0c",), "NUL character at index 2"),
     ],
 )
 def test_parameters_that_do_not_fit(engine: Engine, params: tuple[Value, ...], message: str) -> None:
@@ -136,7 +136,7 @@ def test_parameters_that_do_not_fit(engine: Engine, params: tuple[Value, ...], m
 def test_a_parameter_of_another_type_is_named(engine: Engine) -> None:
     refused = error(engine, "SELECT ?", *json.loads("[[1, 2]]"))
     assert isinstance(refused, ParameterError)
-    assert "parameter 1: a list is none of" in refused.message
+    assert "parameter 1: unsupported type list; expected" in refused.message
 
 
 def test_a_script_takes_no_parameters(engine: Engine) -> None:

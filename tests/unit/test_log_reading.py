@@ -53,7 +53,7 @@ def test_one_that_hangs_is_asked_last_from_then_on() -> None:
 
 def test_that_none_answers_is_an_error_of_this_system(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CALL_SECONDS", 0.05)
-    with pytest.raises(Unreachable, match="none has answered"):
+    with pytest.raises(Unreachable, match="no follower responded"):
         asyncio.run(reading({FIRST: Follower(None)}).read(START))
 
 

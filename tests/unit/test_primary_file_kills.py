@@ -237,7 +237,7 @@ def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
     assert max(generation.certain, generation.goal or generation.certain) <= left.confirmed, left.before
     if generation.doubt:
         assert left.before.startswith("half of database at"), left.before
-        assert "not whole pages" in generation.doubt, (
+        assert "not a positive multiple of the page size" in generation.doubt, (
             "a file that ends inside a page is made anew from the log"
         )
     elif generation.goal is None:

@@ -173,7 +173,8 @@ def test_time_runs_out_on_a_primary_that_nobody_reaches() -> None:
     error = fail(world, query(WRITE, primary=True, seconds=3.0))
     assert isinstance(error, Unreachable)
     assert str(error) == (
-        "shop cannot be reached: no answer within 3 s (it: no such actor). Nothing was run. Try again."
+        "shop: the query timed out after 3 s. Last error: it: no such actor. Nothing was applied. "
+        "Run `raylite status` to see why the database is unavailable, then try again."
     )
 
 
@@ -276,7 +277,9 @@ def test_a_refusal_of_the_second_attempt_says_nothing_of_the_first(last: Error) 
 def test_a_write_that_may_have_run_is_unknown_when_its_time_is_up() -> None:
     world = World()
     world.on(PRIMARY, LOST, *[GONE] * 1000)
-    assert type(fail(world, query(WRITE, primary=True, seconds=3.0))) is OutcomeUnknown
+    error = fail(world, query(WRITE, primary=True, seconds=3.0))
+    assert type(error) is OutcomeUnknown
+    assert "Run `raylite status`" in str(error)
 
 
 def test_what_is_said_of_the_query_itself_ends_a_second_attempt() -> None:
@@ -333,7 +336,9 @@ def test_a_damaged_copy_is_passed_over_for_a_read() -> None:
 def test_a_primary_that_keeps_a_write_to_itself_is_given_up_after_the_deadline() -> None:
     world = World()
     world.on(PRIMARY, HANG, HANG)
-    assert type(fail(world, query(WRITE, primary=True, seconds=3.0))) is OutcomeUnknown
+    error = fail(world, query(WRITE, primary=True, seconds=3.0))
+    assert type(error) is OutcomeUnknown
+    assert f"{PRIMARY} did not respond within 3 s. Run `raylite status`" in str(error)
     assert world.cancelled == [PRIMARY]
     assert seconds_of(world, query(WRITE, primary=True, seconds=3.0)) == 3.0 + limits.ANSWER_GRACE_SECONDS
 

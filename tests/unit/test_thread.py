@@ -76,7 +76,7 @@ def test_more_queries_than_the_limit_are_refused_own_work_is_not_and_room_comes_
         thread = DatabaseThread("db", limit=3)
         gate = threading.Event()
         futures = [thread.run_query(gate.wait) for _ in range(3)]
-        with pytest.raises(Overloaded, match="3 wait already"):
+        with pytest.raises(Overloaded, match=r"is full \(3 queries\)"):
             thread.run_query(lambda: True)
         futures.append(thread.run(lambda: True))
         gate.set()
@@ -119,7 +119,7 @@ def test_one_that_nothing_ends_is_given_up_and_told_of_once(monkeypatch: pytest.
         thread, gate, stuck = DatabaseThread("db"), threading.Event(), list[Error]()
         thread.watch(Statement(gate, ends=False), stuck.append)
         running, waiting = thread.run(gate.wait), thread.run(lambda: 1)
-        with pytest.raises(LimitExceeded, match="nothing ends"):
+        with pytest.raises(LimitExceeded, match="interrupt a timed-out statement"):
             await running
         assert len(stuck) == 1
         gate.set()
@@ -205,7 +205,7 @@ def test_stop_says_so_when_the_running_job_takes_too_long() -> None:
         began, gate = threading.Event(), threading.Event()
         running = thread.run(lambda: hold(began, gate))
         assert began.wait(10)
-        with pytest.raises(Unreachable, match="still busy"):
+        with pytest.raises(Unreachable, match="did not stop within"):
             await thread.stop(0.02)
         gate.set()
         await thread.stop(5)
