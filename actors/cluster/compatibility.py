@@ -27,7 +27,7 @@ def check_cluster(found: str) -> None:
     """Raise `UnsupportedVersion` unless the running system has this process's version."""
     if found != VERSION:
         raise UnsupportedVersion(
-            "The running cluster",
+            "the running cluster",
             found,
             f"this process has {VERSION}",
             "Nothing was changed. Install the cluster's version here, or upgrade the cluster: run `raylite down`, "
@@ -38,10 +38,10 @@ def check_cluster(found: str) -> None:
 def node_mismatch(node: str, found: str) -> UnsupportedVersion:
     """Return the error for a node on which another version is installed."""
     return UnsupportedVersion(
-        f"Node {node[:8]}",
+        f"node {node[:8]}",
         found,
         f"this system needs {VERSION}",
-        "Its data was left unchanged. Install the same version on every node, and restart Ray there.",
+        "The node's data was left unchanged. Install the same version on every node, and restart Ray on this node.",
     )
 
 
@@ -64,7 +64,7 @@ def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
 def refusal_of_unversioned() -> NotAllowed:
     """Return the error for a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
-        f"Using a cluster of raylite {RELEASE} from {UNVERSIONED}",
+        f"using a cluster of raylite {RELEASE} from {UNVERSIONED}",
         f"Install raylite {RELEASE} for this program.",
     )
 

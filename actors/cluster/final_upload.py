@@ -55,8 +55,8 @@ class Report(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return (
             f"The latest writes may be missing from cold storage: {self.reason}. "
-            "They are still in the followers' journals. Keep every node's data directory: "
-            "raylite uploads them when it runs and can reach cold storage."
+            "Those writes are still in the followers' journals, so keep every node's data directory. "
+            "raylite uploads the writes when it is running and can reach cold storage."
         )
 
 
@@ -79,11 +79,11 @@ def run(cluster: ClusterFile, *, closing: bool) -> Report:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return Report(Outcome.FAILED, f"the cluster did not answer within {TOTAL_SECONDS:g} s")
+        return Report(Outcome.FAILED, f"the cluster did not respond within {TOTAL_SECONDS:g} s")
     except OSError as error:
         return Report(Outcome.FAILED, f"the upload process could not start ({error})")
     if done.returncode == -signal.SIGALRM:
-        return Report(Outcome.FAILED, f"Ray at {cluster.address} did not answer within {JOIN_SECONDS} s")
+        return Report(Outcome.FAILED, f"Ray at {cluster.address} did not respond within {JOIN_SECONDS} s")
     try:
         return msgspec.json.decode(done.stdout.rpartition(b"\n")[2], type=Report)
     except ValueError:
@@ -111,7 +111,7 @@ def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
     except UnsupportedVersion as error:
         return Report(Outcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}")
     except Error as error:
-        return Report(Outcome.FAILED, _reason(error))
+        return Report(Outcome.FAILED, error.summary)
     if plan is None:
         return Report(Outcome.NOT_RUNNING)
     if not plan.settings.cold:
@@ -136,7 +136,7 @@ async def upload(call: Call, registry_id: str, primaries: list[str], *, closing:
 
     async def close(actor: str, database_id: str) -> None:
         if await call(actor, "settle", database_id, 0.0, False, seconds=CLOSE_SECONDS) is None:
-            raise Unreachable(actor, "it is restarting")
+            raise Unreachable(actor, "the primary is restarting")
 
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
     early = [asyncio.create_task(flush(actor)) for actor in (*primaries, REGISTRY)]
@@ -160,7 +160,7 @@ async def _on_every_primary(
 
     The databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
     """
-    silent = f"no answer within {seconds:g} s"
+    silent = f"no response within {seconds:g} s"
     done: set[str] = set()
     failures: dict[str, str] = {}
 
@@ -168,7 +168,7 @@ async def _on_every_primary(
         try:
             await step(actor, database_id)
         except Error as error:
-            failures[actor] = _reason(error)
+            failures[actor] = error.summary
         else:
             done.add(database_id)
             del failures[actor]
@@ -179,7 +179,7 @@ async def _on_every_primary(
                 try:
                     entries: list[DatabaseEntry] = await call(REGISTRY, "databases", seconds=seconds)
                 except Error as error:
-                    failures[REGISTRY] = _reason(error)
+                    failures[REGISTRY] = error.summary
                 else:
                     awake = (one for one in entries if not one.asleep and one.members is not None)
                     pending = {
@@ -195,10 +195,3 @@ async def _on_every_primary(
     except TimeoutError:
         return failures or {REGISTRY: silent}
     return {}
-
-
-def _reason(error: Error) -> str:
-    """Describe an error without the advice to retry, which does not apply to a cluster that stops."""
-    if isinstance(error, Unreachable):
-        return f"{error.what}: {error.reason}"
-    return str(error).partition(". ")[0]

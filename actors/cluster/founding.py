@@ -1,4 +1,4 @@
-"""What a system is known by, on disk: made once, never again (docs/formats.md, Data directory).
+"""What a system is known by, on disk: made once, never again (docs/internals/formats.md).
 
 The directory of whoever founds a system has the original; every node with a follower gets a copy, so that the system
 can be started from any of them.
@@ -73,7 +73,10 @@ class DataDirectory:
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise ParameterError(f"{self.path} can be no data directory: {error.strerror}") from error
+            raise ParameterError(
+                f"cannot create the data directory {self.path}: {error.strerror}",
+                "Choose a path where this user can create a directory.",
+            ) from error
 
     def own(self) -> None:
         """Become its one owner until this process ends; raises `Unreachable` if another process is, else as `make`."""
@@ -85,7 +88,9 @@ class DataDirectory:
         except BlockingIOError:
             os.close(descriptor)
             raise Unreachable(
-                str(self.path), "another process owns this data directory and cannot be joined"
+                str(self.path),
+                "another process has locked this data directory, and raylite cannot connect to that process",
+                "Stop that process, or use another data directory. If the process is still starting, try again.",
             ) from None
         self._lock = descriptor
 
@@ -103,8 +108,11 @@ class DataDirectory:
             try:
                 lock = RealFiles().lock(Path(journal.path) / LOCK, seconds)
             except BlockingIOError:
-                reason = "another Ray cluster, or program, runs the system that has its files there; end that first"
-                raise Unreachable(str(self.path), reason) from None
+                raise Unreachable(
+                    str(self.path),
+                    "another Ray cluster or program is running raylite in this data directory",
+                    "Stop that cluster or program first, or use another data directory.",
+                ) from None
             os.close(lock)
 
     def record(self, elsewhere: Iterable[Holding] = ()) -> SystemRecord:
@@ -118,7 +126,7 @@ class DataDirectory:
         for copy in copies:
             if copy != record:
                 ours, theirs = f"system {record.system_id}", f"system {copy.system_id}"
-                raise ForeignDirectory(f"{self.path} of a node", theirs, ours)
+                raise ForeignDirectory(f"{self.path} on one of the nodes", theirs, ours)
         for journal in (one for holding in holdings for one in holding.journals):
             if journal.system_id != record.system_id:
                 theirs = f"follower {journal.number} of system {journal.system_id}"
@@ -138,7 +146,7 @@ class DataDirectory:
                 self._create("system.json", msgspec.json.encode(record))
         found = self._read_record()
         if found != record:
-            owner = f"system {found.system_id}" if found else "nobody"
+            owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         if self._format() != RECORD_VERSION:  # from here on, earlier releases refuse this directory
             with full_as_error(self.path):
@@ -149,9 +157,11 @@ class DataDirectory:
                     self.set_registry_members(members)
             if self.registry_members() != members:
                 reason = (
-                    "two first starts were cut short and chose others: remove that of the node that was away"
+                    "the nodes have different lists, because the system's first start was interrupted twice. "
+                    "Delete this file on the node that was offline during the second attempt"
                 )
-                raise Corrupt("the registry's first members", str(self.path / "registry.json"), reason)
+                what = "the list of the registry's initial followers"
+                raise Corrupt(what, str(self.path / "registry.json"), reason)
         if next_follower > self._next_follower():
             self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))
 
@@ -168,7 +178,7 @@ class DataDirectory:
         found = self._read("system.json", _Versioned)
         if found is None:
             return None
-        check_stored(f"The data directory {self.path}", found.version, RECORD_VERSION)
+        check_stored(f"the data directory {self.path}", found.version, RECORD_VERSION)
         return found.version
 
     def _read_record(self) -> SystemRecord | None:
@@ -256,7 +266,7 @@ class DataDirectory:
         try:
             return msgspec.json.decode(path.read_bytes(), type=kind)
         except (ValueError, RecursionError) as error:
-            raise Corrupt("a data directory", str(path), str(error)) from error
+            raise Corrupt("a file of the data directory", str(path), str(error)) from error
 
     def _create(self, name: str, data: bytes) -> None:
         """Writes a file that must not exist, whole or not at all, and syncs it; raises `FileExistsError`."""
@@ -301,7 +311,7 @@ def _journal(path: Path, number: int) -> Journal | None:
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:
-        raise Corrupt("a journal's directory", str(path / OWNER), str(error)) from error
+        raise Corrupt("the owner file of a follower's journal", str(path / OWNER), str(error)) from error
     stat = path.stat()
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return Journal(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

@@ -82,9 +82,10 @@ async def call(actor: str, method: str, *arguments: object, seconds: float = lim
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
     except (ValueError, RayActorError) as error:
-        raise Unreachable(actor, f"no such actor answers ({type(error).__name__})") from error
+        reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
+        raise Unreachable(actor, reason) from error
     except TimeoutError as error:
-        raise Unreachable(actor, f"no answer to {method} within {seconds:g} s") from error
+        raise Unreachable(actor, f"no response to the {method!r} request within {seconds:g} s") from error
     except RayError as error:
         raise cause_of(error, actor) from error
 
@@ -95,7 +96,7 @@ def changing(name: str) -> Generator[None]:
     try:
         yield
     except Unreachable as error:
-        raise OutcomeUnknown(name, error.reason) from error
+        raise OutcomeUnknown(name, error.summary) from error
 
 
 _lookups = ThreadPoolExecutor(8, "raylite-lookup")
@@ -105,7 +106,9 @@ _lookups = ThreadPoolExecutor(8, "raylite-lookup")
 def _found(actor: str) -> Any:
     """The actor of this name. A registry that somebody ended, and then could not start anew, is started."""
     if not ray.is_initialized():  # asked for an actor, Ray would start a cluster by itself
-        raise Unreachable(actor, "this process has left its cluster")
+        raise Unreachable(
+            actor, "this process has disconnected from the Ray cluster", "Connect to raylite again."
+        )
     try:
         return ray.get_actor(actor, namespace=NAMESPACE)
     except ValueError:
@@ -121,7 +124,7 @@ async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
             if await asyncio.shield(_revival(registry)):
-                raise Unreachable(REGISTRY, "it said nothing, and another one was started; ask that")
+                raise Unreachable(REGISTRY, "the actor did not respond and has been restarted")
         return waiting.result()
     finally:
         waiting.cancel()

@@ -168,18 +168,18 @@ class LocalSystem:
                     return await work
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
         except TimeoutError:
-            raise Unreachable(actor, f"no answer to {method} within {seconds:g} s") from None
+            raise Unreachable(actor, f"no response to the {method!r} request within {seconds:g} s") from None
 
     async def _answer(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._services.get(actor)
         if service is None:
-            raise Unreachable(actor, "there is no such actor")
+            raise Unreachable(actor, "the actor is not running")
         try:
             return await getattr(service, method)(*arguments)
         except Error:
             raise
         except Exception as error:
-            raise Unreachable(actor, f"{type(error).__name__}: {error}") from error
+            raise Unreachable(actor, f"the {method!r} request failed with {error!r}") from error
 
     async def stop(self) -> None:
         """Ends all actors: who asks others first, followers last. Another process may own the directory then."""

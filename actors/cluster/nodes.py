@@ -100,7 +100,11 @@ def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     """Moves away what each of these nodes has of that system; raises `Unreachable` if one does not answer in time."""
     done = on_nodes(nodes, partial(_set_aside, data_dir, system_id))
     if len(done) < len(nodes):
-        raise Unreachable("the cluster's nodes", f"{len(done)} of {len(nodes)} have set aside what they have")
+        raise Unreachable(
+            "the Ray cluster",
+            f"only {len(done)} of {len(nodes)} nodes confirmed that they moved the old system's files aside",
+            "Check the nodes with `ray status`, then run the same command again.",
+        )
 
 
 def _set_aside(data_dir: str, system_id: str) -> bool:
@@ -150,14 +154,22 @@ def on_nodes(
         except (RayTaskError, UnsupportedVersion) as error:
             cause = _cause(error, node) if isinstance(error, RayTaskError) else error
             if failed is not None and not isinstance(cause, fatal):
-                failed[node] = str(cause)
+                failed[node] = _problem(cause)
                 continue
-            raise (
-                cause if isinstance(cause, Error) else Unreachable(f"node {node[:8]}", str(cause))
-            ) from None
+            if isinstance(cause, Error):
+                raise cause from None
+            advice = "Check the data directory on that node, then try again."
+            raise Unreachable(f"node {node[:8]}", _problem(cause), advice) from None
         except RayError:  # the node is gone
             continue
     return found
+
+
+def _problem(cause: object) -> str:
+    """Describe why a node's data directory cannot be used. A version error keeps its upgrade instructions."""
+    if isinstance(cause, UnsupportedVersion):
+        return str(cause)
+    return cause.summary if isinstance(cause, Error) else f"cannot use the data directory: {cause}"
 
 
 def _cause(error: RayTaskError, node: str) -> object:
@@ -213,7 +225,11 @@ def only_one(name: str, seconds: float) -> Generator[None]:
             break
         except ValueError:  # another process has it
             if time.monotonic() >= deadline:
-                raise Unreachable(name, f"another process has been at it for {seconds:g} s") from None
+                raise Unreachable(
+                    name,
+                    f"timed out after {seconds:g} s waiting for another process that is doing the same",
+                    "Wait for that process to finish, or stop it, then try again.",
+                ) from None
             time.sleep(limits.RETRY_SECONDS)  # Ray tells nobody when a name is free again
     try:
         yield

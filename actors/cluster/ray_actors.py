@@ -69,7 +69,10 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
     try:
         return list(ray.get(list(calls), timeout=limits.START_SECONDS))
     except GetTimeoutError as error:
-        raise Unreachable(what, f"no answer within {limits.START_SECONDS:g} s of their start") from error
+        advice = "Check the nodes with `ray status`, then try again."
+        raise Unreachable(
+            what, f"no response within {limits.START_SECONDS:g} s of starting", advice
+        ) from error
     except RayError as error:
         raise cause_of(error, what) from error
 
@@ -104,12 +107,14 @@ async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | No
     try:
         handle = await asyncio.to_thread(ray.get_actor, actor, namespace=NAMESPACE)
     except ValueError as error:
-        raise Unreachable(actor, "there is no such actor") from error
+        raise Unreachable(actor, "the actor is not running") from error
     try:
         async with asyncio.timeout(seconds):
             answer: bytes = await handle.ask.remote(encode_payload(payload))
-    except (RayError, TimeoutError) as error:
-        raise NoReply(actor, type(error).__name__) from error
+    except TimeoutError as error:
+        raise NoReply(actor, f"no response within {seconds:.1f} s") from error
+    except RayError as error:
+        raise NoReply(actor, f"the call to the actor failed in Ray ({type(error).__name__})") from error
     return decode_payload(answer) if answer else None
 
 
@@ -119,13 +124,21 @@ async def asked(work: Callable[..., T], *arguments: object) -> T:
         async with asyncio.timeout(limits.START_SECONDS):
             return await asyncio.to_thread(work, *arguments)
     except (RayError, RuntimeError, TimeoutError) as error:
-        raise Unreachable("Ray", f"{type(error).__name__} {error}".strip()) from error
+        if isinstance(error, TimeoutError):
+            reason = "a request to the cluster timed out"
+        else:
+            reason = f"a request to the cluster failed with {type(error).__name__}: {error}".removesuffix(
+                ": "
+            )
+        raise Unreachable("Ray", reason, "Check that Ray's head node is running, then try again.") from error
 
 
 def cause_of(error: RayError, actor: str) -> Error:
     """What an actor's method raised, `Unreachable` if it is none of raylite's errors."""
     cause = getattr(error, "cause", None)
-    return cause if isinstance(cause, Error) else Unreachable(actor, str(error).splitlines()[-1])
+    if isinstance(cause, Error):
+        return cause
+    return Unreachable(actor, f"the call failed: {str(error).splitlines()[-1]}")
 
 
 _gauges: dict[str, Any] = {}
@@ -152,7 +165,7 @@ async def first_answer(ask: Callable[[], Coroutine[object, object, T]], actor: s
                 if answered or (done and not asked):
                     return (answered or list(done))[0].result()
     except TimeoutError as error:
-        reason = f"nobody says where it listens within {limits.CONNECT_SECONDS:g} s"
+        reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
         raise Unreachable(actor, reason) from error
     finally:
         for one in asked:

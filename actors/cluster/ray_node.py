@@ -37,8 +37,9 @@ def node_ip() -> str:
     given = os.environ.get(NODE_IP_VARIABLE) or LOOPBACK
     if not _is_own_address(given):
         raise ParameterError(
-            f"{NODE_IP_VARIABLE}={given} is not an IPv4 address of this machine. "
-            "Set it to the address at which other machines reach this one, or unset it to listen on loopback"
+            f"{NODE_IP_VARIABLE}={given} is not an IPv4 address of this machine",
+            "Set the variable to the address at which other machines reach this machine, "
+            "or unset it to listen on loopback.",
         )
     return given
 

@@ -2,7 +2,8 @@
 
 It is another system, with an id of its own: followers of the old one that come back are refused, and count for
 nothing. Its record says from the beginning whose successor it is and up to where the catalogue was held. That record
-is the decision: whatever cuts the recovery after it, the next start of any kind goes on with it (docs/operations.md).
+is the decision: whatever cuts the recovery after it, the next start of any kind goes on with it.
+See docs/operations/recovery.md.
 """
 
 from __future__ import annotations
@@ -61,12 +62,10 @@ def _decided(address: str) -> SystemRecord:
     store = open_store(address)
     owner = marker.read(store)
     if not owner.registry_id:
-        raise Corrupt("cold storage", marker.NAME, "it does not say which database has the catalogue")
+        raise Corrupt("cold storage", marker.NAME, "the marker file does not name the catalogue's database")
     rebuilt = rebuilt_of(Archive(store, owner.registry_id))
     if rebuilt.bookmark == str(origin(owner.registry_id)):
-        raise Corrupt(
-            "cold storage", names.folder(owner.registry_id), "nothing of the catalogue was uploaded"
-        )
+        raise Corrupt("cold storage", names.folder(owner.registry_id), "the catalogue was never uploaded")
     return SystemRecord(
         RECORD_VERSION,
         token_hex(16),
@@ -87,7 +86,9 @@ def _check_nothing_else(held: Iterable[Holding], begun: SystemRecord | None) -> 
         if others:
             journals = sum(journal.system_id != own for journal in one.journals)
             raise NotAllowed(
-                f"Rebuilding from cold storage where {journals} followers of system {others[0]} have their logs",
-                "They may hold acknowledged writes that were not uploaded: three of them are enough for `raylite up`. "
-                f"`--discard-followers {others[0]}` moves what is left of them aside.",
+                f"recovering from cold storage while the nodes still hold files of system {others[0]} "
+                f"(follower journals found: {journals})",
+                "The journals may hold acknowledged writes that were never uploaded. "
+                "If three of each database's five journals survive, run `raylite up` instead. "
+                f"Otherwise add `--discard-followers {others[0]}`, which moves the files aside and deletes nothing.",
             )

@@ -65,7 +65,8 @@ def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings,
             ours[node] = holding
         else:
             problems.append(
-                f"node {node[:8]} has files of system {', '.join(sorted(systems))} and is not used"
+                f"node {node[:8]} is not used, because its data directory holds files of another raylite system "
+                f"({', '.join(sorted(systems))}). Restart the node with an empty data directory"
             )
     return ours, tuple(problems)
 
@@ -99,9 +100,9 @@ def doubles(holdings: Holdings) -> list[Corrupt]:
     found: list[Corrupt] = []
     for number, holders in sorted(_holders(holdings).items()):
         if len({journal.inode for _, journal in holders}) > 1:
-            places = " and ".join(f"{journal.path} of node {node[:8]}" for node, journal in holders)
-            reason = f"it is twice: {places}; leave the newer one only"
-            found.append(Corrupt("a journal", follower_name(number), reason))
+            places = " and ".join(f"{journal.path} on node {node[:8]}" for node, journal in holders)
+            reason = f"there are copies of the journal in {places}. Keep only the newest copy"
+            found.append(Corrupt("a follower's journal", follower_name(number), reason))
     return found
 
 
@@ -148,7 +149,7 @@ def followers_of(sites: Sequence[Site], settings: Settings, start: Start, *, spa
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
     nodes.remember(RegistryPlan(plan.record, plan.members, everybody, settings))
-    problems = (*problems, *in_words(failed), *map(str, doubles(found)))
+    problems = (*problems, *in_words(failed), *(one.summary for one in doubles(found)))
     return Survey(everybody, problems, tuple(node.id for node in alive if node.id not in holdings))
 
 

@@ -1,4 +1,4 @@
-"""Starts or joins Ray, founds a system once, and starts its actors (docs/operations.md)."""
+"""Starts or joins Ray, founds a system once, and starts its actors (docs/operations/deploy.md)."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ from raylite.policies.versions import PROTOCOL
 
 OBJECT_STORE_BYTES = 80_000_000
 COLD_OFF = "off"
+_CHECK_NODES = "Check that every node is running and can write to its data directory, then try again."
 NODE_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "disabled",
@@ -81,9 +82,9 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Raise `Unreachable` if this cluster, which could not be joined, still has processes."""
         if self.live_processes():
             raise Unreachable(
-                f"the system of {path}",
-                f"processes of `raylite up` are running, but could not be joined at {self.address}. "
-                "Stop them with `raylite down` first",
+                f"raylite in {path}",
+                f"the processes that `raylite up` started are running, but cannot be reached at {self.address}",
+                "Stop them with `raylite down` first.",
             )
 
     def __repr__(self) -> str:
@@ -159,13 +160,31 @@ def _connect(address: str, options: dict[str, Any]) -> None:
         versions = re.findall(r"Ray: (\S+)\s+Python: (\S+)", str(error))
         if len(versions) == 2:  # Ray reports a mismatch as a plain RuntimeError
             theirs, ours = (f"Ray {ray} on Python {python}" for ray, python in versions)
-            advice = "Nothing was changed. Install the cluster's versions here, or restart it with these."
+            advice = (
+                "Nothing was changed. Install the cluster's versions of Ray and Python here, "
+                "or restart the cluster with this process's versions."
+            )
             raise UnsupportedVersion(
-                f"The cluster at {address}", theirs, f"this process has {ours}", advice
+                f"the cluster at {address}", theirs, f"this process has {ours}", advice
             ) from None
+        if address == "local":
+            advice = "Look for the cause in Ray's logs, by default in /tmp/ray/session_latest/logs."
+            raise Unreachable("Ray", f"could not start a local node: {_headline(error)}", advice) from error
         raise Unreachable(
-            f"the Ray cluster at {address}", (str(error) or repr(error)).splitlines()[0]
+            f"the Ray cluster at {address}",
+            f"could not connect: {_headline(error)}",
+            "Check that the cluster is running. If RAY_ADDRESS is set, it must be `auto` or the HOST:PORT "
+            "of the head node (Ray's default port is 6379).",
         ) from error
+
+
+def _headline(error: Exception) -> str:
+    """Return the first line of Ray's message, without a last sentence that only introduces the following lines."""
+    message = str(error).strip() or repr(error)
+    line = message.splitlines()[0].rstrip()
+    if not line.endswith(":"):
+        return line
+    return line.rpartition(". ")[0] or " ".join(message.split())
 
 
 def join(cluster: ClusterFile) -> None:
@@ -300,8 +319,9 @@ def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> 
     is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
     if is_elsewhere and not given and directory.is_copy:
         raise NotAllowed(
-            f"Starting a copy of a system with the original's cold storage, {address},",
-            "Give it a place of its own with --cold (docs/operations.md); that one if the original is gone for good.",
+            f"starting a copied data directory with the original's cold storage ({address})",
+            "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
+            "only if the original system will never run again. See docs/operations/recovery.md.",
         )
     if address != directory.cold() and address != COLD_OFF:
         marker.claim(open_store(address), Marker(record.system_id, record.registry_id))
@@ -314,9 +334,9 @@ def _check_unclaimed(address: str) -> None:
     owner = None if address == COLD_OFF else marker.owner(open_store(address))
     if owner is not None:
         raise NotAllowed(
-            f"Beginning a new system with the cold storage of system {owner.system_id}, {address},",
-            "Give it a place of its own with --cold. If nothing else is left of that system, `raylite recover` goes on "
-            "with what is there.",
+            f"creating a new system with the cold storage of system {owner.system_id} ({address})",
+            "Pass an unused path or URL with --cold. To rebuild the old system from its cold storage, "
+            "run `raylite recover` instead.",
         )
 
 
@@ -349,9 +369,12 @@ def disks_of(
         return [Node(nodes.own_node(), virtual[0])], {nodes.own_node(): own}
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
-        failed[silent] = f"it has not said within {limits.NODE_SECONDS:g} s what is on its disk: try again"
+        failed[silent] = f"the node did not list its data directory within {limits.NODE_SECONDS:g} s"
     if failed and (is_new or all_of_them):  # that disk may have what counts
-        raise Unreachable("the cluster's nodes", "; ".join(survey.in_words(failed)))
+        reasons = "; ".join(survey.in_words(failed))
+        raise Unreachable(
+            "the Ray cluster", f"could not read every node's data directory: {reasons}", _CHECK_NODES
+        )
     # This directory need not be the one that this node's actors use, but it knows which numbers were used.
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
 
@@ -369,8 +392,8 @@ def _keep(
     failed: dict[str, str] = {}
     kept = nodes.keep(there, str(directory.path), record, members, following, failed)
     if kept < least:
-        found = f"{kept} of {len(there)} have stored the system's record"
-        raise Unreachable("the cluster's nodes", "; ".join([found, *survey.in_words(failed)]))
+        found = f"only {kept} of {len(there)} nodes stored the system's metadata (needed: {least})"
+        raise Unreachable("the Ray cluster", "; ".join([found, *survey.in_words(failed)]), _CHECK_NODES)
 
 
 def _join_registry(
@@ -392,7 +415,10 @@ def _join_registry(
         if isinstance(one, m.Joined)
     ]
     if len(named) < limits.FOLLOWERS:
-        raise Unreachable("the registry's followers", f"{len(named)} of {limits.FOLLOWERS} joined")
+        reason = (
+            f"only {len(named)} of the {limits.FOLLOWERS} required followers could create the catalogue's log"
+        )
+        raise Unreachable("the registry", reason, _CHECK_NODES)
     members = Members(tuple(named))
     directory.set_registry_members(members)
     _keep(there, directory, record, members, 0, len(there))
@@ -415,9 +441,10 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
     held = _answers(started, dict.fromkeys(started, m.Inspect(record.registry_id)))
     if not any(isinstance(one, m.Holding) and one.tail.sequence for one in held):
         raise Unreachable(
-            "the registry's followers",
-            f"{founded} of {len(founding)} can begin its log. If their journals are lost or damaged, "
-            "`raylite recover` rebuilds the system from cold storage",
+            "the registry",
+            f"only {founded} of {len(founding)} followers can open the catalogue's log, which is not a quorum",
+            "Start the nodes that hold the other followers' journals. If those journals are lost or corrupt, "
+            "run `raylite recover` to rebuild the system from cold storage.",
         )
 
 

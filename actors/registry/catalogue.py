@@ -84,7 +84,10 @@ class Catalogue:
             await self._run_all(*new)
         except ConstraintError:
             if await self.run("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
-                raise NotAllowed(f"Making fork {entry.name} so late", "Fork again.") from None
+                raise NotAllowed(
+                    f"completing the expired fork {entry.name!r}",
+                    "The fork took so long that raylite treated it as abandoned. Create the fork again.",
+                ) from None
             raise DatabaseExists(entry.name) from None
 
     async def set_members(self, entry: DatabaseEntry, members: Members) -> DatabaseEntry:
@@ -298,7 +301,7 @@ def _members(encoded: Value) -> Members | None:
     try:
         return msgspec.msgpack.decode(encoded, type=Members | None)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("the catalogue", "a database's members", str(error)) from error
+        raise Corrupt("the catalogue", "a database's list of followers", str(error)) from error
 
 
 def _rebuilt(encoded: Value) -> Rebuilt | None:
@@ -307,7 +310,7 @@ def _rebuilt(encoded: Value) -> Rebuilt | None:
     try:
         return msgspec.json.decode(str(encoded), type=Rebuilt)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("the catalogue", "up to where a database was rebuilt", str(error)) from error
+        raise Corrupt("the catalogue", "a database's recovery record", str(error)) from error
 
 
 def _fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:

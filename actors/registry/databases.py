@@ -45,7 +45,9 @@ class Databases:
     @property
     def problems(self) -> tuple[str, ...]:
         """Which databases could not be started, and why, in words."""
-        return tuple(f"{name}: {why}" for name, why in self.unfinished.items() if why)
+        return tuple(
+            f"database {name!r} could not start: {why}" for name, why in self.unfinished.items() if why
+        )
 
     async def review(self) -> None:
         """From here on all databases that are awake count as unfinished; actors that belong to none of them end.
@@ -80,7 +82,7 @@ class Databases:
         except DatabaseNotFound:
             self.unfinished.pop(name, None)
         except Error as error:
-            self.unfinished[name] = str(error)
+            self.unfinished[name] = error.summary
         else:
             self.unfinished.pop(name, None)
 
@@ -123,7 +125,7 @@ class Databases:
                 await self._end(*self._ending.intersection(_actors_of(entry)))
                 await self._cluster.start_primary(self.config_of(entry))
             except Error as error:  # it may be awake by now: `finish` sees to that, and routers are told then
-                self.unfinished[name] = str(error)
+                self.unfinished[name] = error.summary
                 self.reached.add(name)
                 raise
             return entry

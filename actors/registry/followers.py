@@ -49,7 +49,7 @@ class Surveyor:
         try:
             await self._look()
         except Error as error:
-            self.problems = (str(error),)
+            self.problems = (f"could not check the nodes and their followers: {error.summary}",)
 
     async def regions(self) -> tuple[str, ...]:
         """The regions that have nodes, or the virtual ones."""
@@ -107,8 +107,12 @@ class Enlistment:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
             if len(present) - len(silent) < limits.FOLLOWERS:
-                found = f"{len(present) - len(silent)} of {limits.FOLLOWERS} answer and have room"
-                raise Unreachable("a new database's followers", found)
+                raise Unreachable(
+                    f"the followers of database {entry.name!r}",
+                    f"a new or recovered database needs {limits.FOLLOWERS} followers that respond and have free "
+                    f"disk space, but raylite found only {len(present) - len(silent)}",
+                    "Run `raylite status` to find followers that are down or have a full disk, then try again.",
+                )
 
     async def _joined(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
         former = {one.follower: one.incarnation for one in entry.rebuilt.former} if entry.rebuilt else {}
@@ -150,7 +154,11 @@ class Enlistment:
         for one in left:
             one.add_done_callback(self._telling.discard)
         if not is_quorum(entry.members, founded):
-            raise Unreachable(f"{entry.name}'s followers", f"{len(founded)} of {len(everyone)} answer")
+            raise Unreachable(
+                f"the followers of database {entry.name!r}",
+                f"only {len(founded)} of {len(everyone)} respond and hold the log, which is not a quorum",
+                "Run `raylite status` to find the missing followers, and try again when they are back.",
+            )
 
     async def _found(self, member: Member, message: m.Found) -> Member | None:
         with contextlib.suppress(Error):

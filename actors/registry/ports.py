@@ -1,4 +1,4 @@
-"""What actors need of Ray, as ports: only `actors.handles` knows how it is done."""
+"""What actors need of Ray, as ports: only `actors.cluster.handles` knows how it is done."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Databases that no quorum of followers holds any more go on with what cold storage has (docs/operations.md).
+"""Databases that no quorum of followers holds any more go on with what cold storage has.
 
 That is so for all of a system that is no more, or for one of a system that runs. In one transaction its members go, and
 it is noted up to where it is held; which is what a recovery says, and where its log goes on (`cold.rebuild`).
+See docs/operations/recovery.md.
 """
 
 from __future__ import annotations
@@ -39,7 +40,12 @@ class Left(msgspec.Struct, frozen=True):
     longest: str
 
 
-_UNKNOWN = Rebuilt("", 0, problem="nobody has looked yet")
+_UNKNOWN = Rebuilt("", 0, problem="cold storage has not been read yet")
+
+
+def _waiting(error: Error) -> str:
+    """Return the status problem of a recovery that is retried after this error."""
+    return f"recovery from cold storage failed and will be retried: {error.summary}"
 
 
 class Rebuilding:
@@ -63,7 +69,7 @@ class Rebuilding:
             try:
                 await self._decide(system_id)
             except Error as error:  # also one that refuses access: the registry cannot begin without it
-                self.problem = str(error)
+                self.problem = _waiting(error)
                 await asyncio.sleep(limits.COLD_RETRY_SECONDS)
         self.problem = ""
 
@@ -77,7 +83,7 @@ class Rebuilding:
                     try:
                         self._found[entry.database_id] = await asyncio.to_thread(self._look, entry)
                     except Error as error:
-                        self.problem = str(error)  # at once: to ask for all may take long
+                        self.problem = _waiting(error)  # at once: to ask for all may take long
                         raise
 
         for failed in await asyncio.gather(*map(look, entries), return_exceptions=True):
@@ -92,7 +98,8 @@ class Rebuilding:
         """
         if not self._settings.cold:
             raise NotAllowed(
-                f"Rebuilding {entry.name}", "This system has no cold storage to rebuild it from."
+                f"recovering database {entry.name!r} without cold storage",
+                "Recovery rebuilds a database from cold storage, which is turned off for this system.",
             )
         left = await self.look(entry, present, gone)
         if left.longest:
@@ -116,7 +123,10 @@ class Rebuilding:
         if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be whole by now
             return Left(Members(()), logs, longest)
         if members is None:
-            raise NotAllowed(f"Rebuilding {entry.name}", "It was never begun: it opens at its first query.")
+            raise NotAllowed(
+                f"recovering database {entry.name!r} before it has followers",
+                "The database needs no recovery. raylite assigns its followers at the next query.",
+            )
         await self._check_lost(entry, members, gone)
         return Left(members, logs, longest)
 
@@ -136,13 +146,15 @@ class Rebuilding:
         silent = dict.fromkeys(one.follower for one in asked if isinstance(answers[one], BaseException))
         if is_quorum(members, holding):
             raise NotAllowed(
-                f"Rebuilding {entry.name}", f"{len(holding)} of its followers hold it: it opens by itself."
+                f"recovering database {entry.name!r} while it has a quorum",
+                f"{len(holding)} of its followers hold its log, so the database opens without a recovery.",
             )
         if silent:
             names = ",".join(silent)
             raise NotAllowed(
-                f"Rebuilding {entry.name} while {names} may hold acknowledged writes",
-                f"Bring them back. Should they be lost for good: `raylite recover {entry.name} --gone {names}`.",
+                f"recovering database {entry.name!r} while some of its followers do not respond ({names})",
+                "Those followers may hold acknowledged writes, so restart their nodes if you can. "
+                f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
     async def _drop_older(self, database_id: str, log: m.Holding) -> None:
@@ -173,13 +185,15 @@ class Rebuilding:
         try:
             return self._found_of(entry)
         except Corrupt as error:
-            return Rebuilt("", 0, problem=str(error))
+            return Rebuilt("", 0, problem=error.summary)
 
     def _found_of(self, entry: DatabaseEntry) -> Rebuilt:
         """As `rebuilt_of`; raises `Corrupt` for a fork without an archive, too: that comes before its name."""
         found = rebuilt_of(self._archive(entry.database_id))
         if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
-            raise Corrupt("cold storage", entry.name, "it is a fork, and nothing of it is there")
+            raise Corrupt(
+                "cold storage", entry.name, "the database is a fork, and all of its objects are missing"
+            )
         return found
 
     async def begin(self, entry: DatabaseEntry) -> None:
@@ -190,9 +204,11 @@ class Rebuilding:
         if entry.rebuilt is None:
             return
         if entry.rebuilt.problem:
-            again = f"Once that is mended: `raylite recover {entry.name}`"
             raise Corrupt(
-                "cold storage", entry.name, f"it could not be rebuilt: {entry.rebuilt.problem} {again}"
+                "cold storage",
+                entry.name,
+                f"the database could not be rebuilt: {entry.rebuilt.problem.removesuffix('.')}. "
+                f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`",
             )
         await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)
 

@@ -1,6 +1,7 @@
-"""The registry: which databases there are, who serves them, and that somebody does (docs/architecture.md, Registry).
+"""The registry: which databases there are, who serves them, and that somebody does.
 
 Its catalogue is itself a database of this system, so it is as durable as they are. It is on no query's path.
+See docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -111,7 +112,9 @@ class Registry(TokenMethods, Primary):
     async def status(self) -> ActorStatus:
         """How its database is, and what it could not do for others."""
         found = await super().status()
-        own = (str(self._unopened or ""), self._rebuilding.problem, self._cold_removal.problem)
+        failure = self._unopened
+        unopened = f"cannot open the catalogue: {failure.summary}. {failure.advice}" if failure else ""
+        own = (unopened, self._rebuilding.problem, self._cold_removal.problem)
         others = (*filter(None, own), *self._surveyor.problems, *self._databases.problems)
         return msgspec.structs.replace(found, problems=(*found.problems, *others))
 
@@ -153,8 +156,10 @@ class Registry(TokenMethods, Primary):
                 await self._decided.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
-            doing = found or ("it is taking over" if self.relay else "another process has its directory")
-            raise Unreachable(REGISTRY, f"its database is not open yet ({doing})") from None
+            doing = found or (
+                "the registry is still starting" if self.relay else "another process has locked its directory"
+            )
+            raise Unreachable(REGISTRY, f"the catalogue is not open yet ({doing})") from None
         if self._unopened is not None:
             raise self._unopened.with_traceback(None)
         until = boottime() + limits.CONFIRM_SECONDS
@@ -363,7 +368,10 @@ class Registry(TokenMethods, Primary):
             if former is None:
                 entry = await self.lookup(name)
                 if new_name not in ("", entry.name):
-                    raise NotAllowed(f"Renaming {entry.name}, which is not deleted,", "Fork it.")
+                    raise NotAllowed(
+                        f"undeleting the existing database {entry.name!r} under a new name",
+                        "The database is not deleted. To copy it under a new name, use `raylite fork`.",
+                    )
                 return entry
             name = database_name(new_name or former.name)
             if await self._catalogue.named(name):
@@ -403,7 +411,7 @@ class Registry(TokenMethods, Primary):
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Followers miss the primaries of these databases, by id; returns those that are no databases (any more)."""
         if not self._ready.is_set():
-            raise Unreachable(REGISTRY, "its database is not open yet")
+            raise Unreachable(REGISTRY, "the catalogue is not open yet")
         known = {entry.database_id: entry for entry in await self._catalogue.among(database_ids)}
         awake = [known[one] for one in database_ids if one in known and not known[one].asleep]
         room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)

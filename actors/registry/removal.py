@@ -1,4 +1,4 @@
-"""What is left of deleted databases goes, wherever it is (docs/architecture.md, Registry)."""
+"""What is left of deleted databases goes, wherever it is (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
@@ -121,12 +121,16 @@ class ColdRemoval:
             apart = now - self._clock_us() / 1e6
             if abs(apart) > COLD_CLOCK_SECONDS:
                 problems.append(
-                    f"the clock of cold storage is {apart:+.0f} s from ours: nothing is removed until they agree"
+                    f"the clock of cold storage differs from the registry's clock by {apart:+.0f} s. "
+                    "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
                 settled_at = await asyncio.to_thread(settled, store, now)
                 if settled_at is not None and self._is_foreign is not None and await self._is_foreign():
-                    problems.append("deleted databases stay in cold storage while it holds another catalogue")
+                    problems.append(
+                        "deleted databases are not removed from cold storage, because cold storage holds a "
+                        "conflicting history of the catalogue. See docs/operations/recovery.md"
+                    )
                 elif settled_at is not None:
                     await self._note_strays(store, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
@@ -134,7 +138,7 @@ class ColdRemoval:
                     problems += [await self._remove(store, one, settled_at) for one in due]
         except Error as error:
             self._is_away = isinstance(error, Unavailable)
-            problems.append(str(error))
+            problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
         self.problem = "; ".join(one for one in problems if one)
 
     async def fork(self, former: Former, fork_id: str) -> Fork:
@@ -144,7 +148,10 @@ class ColdRemoval:
         store raises.
         """
         if not self._settings.cold:
-            raise NotAllowed("Bringing a database back without cold storage", "Its data is gone.")
+            raise NotAllowed(
+                "undeleting a database without cold storage",
+                "Cold storage is turned off for this system, so raylite kept no copy of the data.",
+            )
 
         def make() -> Fork:
             archive = Archive(self._open(), former.deleted.database_id)
@@ -152,7 +159,9 @@ class ColdRemoval:
             held = archive.held() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
-                    f"Bringing {former.name} back, of which cold storage has nothing,", "Create it anew."
+                    f"undeleting database {former.name!r} without its data in cold storage",
+                    "The retention period has passed, or the database was never uploaded. "
+                    "`raylite create` makes an empty database with the same name.",
                 )
             held.check_whole()
             goal = held.newest.bookmark
@@ -170,7 +179,7 @@ class ColdRemoval:
             if await asyncio.to_thread(remove, store, database_id, now):
                 await self._catalogue.forget(database_id)
         except Error as error:
-            return f"deleted database {database_id}: {error}"
+            return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
         return ""
 
     async def _note_strays(self, store: Store, now: float) -> None:

@@ -71,7 +71,7 @@ async def migrate(run: Run, migrations: Sequence[Sequence[str]] = MIGRATIONS) ->
         except ConstraintError:
             if await _applied(run) == applied:  # the migration itself failed
                 raise
-    check_stored("The catalogue", applied, len(migrations))
+    check_stored("the catalogue", applied, len(migrations))
 
 
 async def _applied(run: Run) -> int:

@@ -34,9 +34,12 @@ class TokenBook:
         try:
             made = await self._run(insert, *values)
         except ConstraintError:
-            raise NotAllowed(f"Making a second token {token.name}", "Revoke the first one before.") from None
+            raise NotAllowed(
+                f"creating a second token named {token.name!r}",
+                "Choose another name, or revoke the existing token.",
+            ) from None
         if not made:
-            raise NotAllowed(f"Making more than {limits.TOKENS} tokens", "Revoke some before.")
+            raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
         log.audit(log.Act("", "create token", token.name, log.DONE))
 
     async def all(self) -> list[Token]:
@@ -49,7 +52,9 @@ class TokenBook:
         """Ends the one of this name; raises `NotAllowed` if there is none."""
         await self._ready()
         if not await self._run("DELETE FROM tokens WHERE name = ? RETURNING id", name):
-            raise NotAllowed(f"Revoking token {name}", "There is none of this name: `raylite token list`.")
+            raise NotAllowed(
+                f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
+            )
         log.audit(log.Act("", "revoke token", name, log.DONE))
 
 

@@ -79,7 +79,7 @@ class Waking:
                 replicas = (replica_name(entry.name, one) for one in entry.replicas)
                 await self._until_up(limits.CALL_SECONDS, *replicas)
         except Unreachable as error:
-            self._databases.unfinished[entry.name] = str(error)
+            self._databases.unfinished[entry.name] = error.summary
 
     async def _until_up(self, seconds: float, *actors: str) -> None:
         waits = (self._cluster.wait_for(one, seconds) for one in actors)
@@ -94,7 +94,8 @@ class Waking:
                 async with asyncio.timeout(seconds):
                     await self._turn.wait_for(lambda: self._busy < width)
             except TimeoutError:
-                raise Unreachable(what, f"{self._busy} databases are being woken, and others wait") from None
+                reason = f"timed out after {seconds:g} s waiting for other databases to wake ({self._busy} in progress)"
+                raise Unreachable(what, reason) from None
             self._busy += 1
         try:
             yield

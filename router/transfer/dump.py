@@ -135,8 +135,10 @@ def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
 
 def _table(name: str, sql: str, selection: Selection) -> Iterator[str]:
     if sql.upper().startswith(_VIRTUAL):
-        instead = "Export a SQLite file, which has them, or name the tables that you want."
-        raise NotAllowed(f"the virtual table {name!r} in an export as SQL", instead)
+        instead = (
+            "Export to a SQLite file (.db), which includes virtual tables, or select only ordinary tables."
+        )
+        raise NotAllowed(f"exporting the virtual table {name!r} as SQL", instead)
     if not selection.schema or name == _SEQUENCE:
         return
     yield "ANALYZE sqlite_schema;" if name.startswith("sqlite_stat") else _ended(_careful(sql))
@@ -179,5 +181,7 @@ def _next(rows: Iterator[Row], table: str) -> Sequence[Value] | None:
     try:
         return next(rows, None)
     except UnicodeDecodeError as error:
-        problem = f"the table {table!r} holds text that is not UTF-8: export a SQLite file"
+        problem = (
+            f"table {table!r} holds text that is not valid UTF-8, so it can be exported only to a SQLite file"
+        )
         raise StatementError(problem) from error

@@ -74,7 +74,7 @@ class Exporter:
 
     async def _fetch(self, image: Path) -> tuple[str, str]:
         """Copies the database here, from the nearest copy that can; its actor and the bookmark."""
-        last: Error = Unreachable(self._router.name, "nobody serves it")
+        last: Error = Unreachable(self._router.name, "no primary or replica is available for the export")
         began = asyncio.get_running_loop().time()
         for failures in count():
             for actor in await self._router.copies():
@@ -101,7 +101,7 @@ class Exporter:
         """Waits until the copy is made there; its digest."""
         while True:
             part = await way.ask(ReadExport(opened.transfer, opened.size), Part)
-            self._watch(Step("copying there", part.copied, opened.size))
+            self._watch(Step("copying on the server", part.copied, opened.size))
             if part.digest:
                 return part.digest
 
@@ -112,7 +112,8 @@ class Exporter:
             nonlocal done
             part = await way.ask(ReadExport(opened.transfer, offset), Part)
             if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
-                raise Unreachable(way.actor, f"it sent {len(part.data)} bytes from {offset} on")
+                reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
+                raise Unreachable(way.actor, reason)
             await on_thread(partial(_put, image, part.data, offset))
             done += len(part.data)
             self._watch(Step("fetching", done, opened.size))
@@ -124,7 +125,7 @@ class Exporter:
         with translated(image):
             found = digest_of(image, self._stop.check)
         if found != digest:
-            raise Unreachable(actor, "what it sent is not what it has")
+            raise Unreachable(actor, "the exported data failed its checksum after the download")
 
     def _write(self, image: Path, text: Path, selection: Selection) -> None:
         done = told = 0
@@ -141,7 +142,7 @@ def _regular_target(path: Path) -> Path:
     """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
     target = Path(os.path.realpath(path))
     if not os.path.isdir(target.parent):
-        raise ParameterError(f"there is no folder {target.parent} to export into")
+        raise ParameterError(f"cannot export to {path}: there is no directory {target.parent}")
     if os.path.lexists(target) and not os.path.isfile(target):
         raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
     return target

@@ -23,17 +23,17 @@ def export_kind(path: Path, requested: str | None) -> Kind:
     suffix = path.suffix.lower()
     if suffix in _COMPRESSED:
         raise ParameterError(
-            f"cannot export to {path}: raylite does not write {suffix} files. "
-            "Export to a .sql or .db file and compress it, or use a pipe: `raylite export NAME --output - | gzip`"
+            f"cannot export to {path}: raylite does not write {suffix} files",
+            "Export to a .sql or .db file and compress it, or use a pipe: `raylite export NAME --output - | gzip`.",
         )
     if requested is not None:
         try:
             return Kind(requested)
         except ValueError:
-            raise ParameterError(f"a file is of kind 'sql' or 'sqlite', not {requested!r}") from None
+            raise ParameterError(f"the export format must be 'sql' or 'sqlite', not {requested!r}") from None
     if suffix in _UNSUPPORTED:
         raise ParameterError(
-            f"cannot export to {path}: raylite does not write {suffix} files. "
-            "Use a name that ends in .sql for SQL, or in .db for a SQLite file"
+            f"cannot export to {path}: raylite does not write {suffix} files",
+            "Use a name that ends in .sql for SQL, or in .db for a SQLite file.",
         )
     return Kind.SQLITE if suffix in _SQLITE else Kind.SQL

@@ -91,7 +91,7 @@ class Importer:
             try:
                 await on_thread(partial(_take, path, ready, self._stop), self._stop)
             except Corrupt as error:
-                raise ParameterError(f"{name} is damaged: {error.reason}") from error
+                raise ParameterError(f"the SQLite file {name} is corrupt: {error.reason}") from error
             kind, size = await on_thread(partial(_examine, ready), self._stop)
             return await self._move(ready, kind, size)
 
@@ -138,12 +138,13 @@ class Importer:
                 await self._look(way, request, size, running)
             reply = running.result()
         except NoReply as error:
-            raise OutcomeUnknown(self._router.name, f"{error.database}: {error.reason}") from error
+            raise OutcomeUnknown(self._router.name, error.summary) from error
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
         if not isinstance(reply, Imported):
-            raise OutcomeUnknown(self._router.name, f"{way.actor} answered {type(reply).__name__}")
+            reason = f"{way.actor} sent an unexpected response to the import ({type(reply).__name__})"
+            raise OutcomeUnknown(self._router.name, reason)
         return reply
 
     async def _look(
@@ -175,7 +176,7 @@ def _examine(path: Path) -> tuple[Kind, int]:
     except OSError as error:
         raise ParameterError(f"{path} cannot be read: {error.strerror}") from error
     if size > limits.TRANSFER_BYTES:
-        raise LimitExceeded(str(path), size, limits.TRANSFER_BYTES, "bytes")
+        raise LimitExceeded(f"the file {path}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT)
     return kind, size
 
 

@@ -26,7 +26,15 @@ _CLOSE_SECONDS: Final = 2.0
 
 
 class Step(msgspec.Struct, frozen=True):
-    """How far an export or import is: what is being done, bytes done, and of how many, 0 if that is not known."""
+    """A progress report from an export or import.
+
+    Attributes:
+        name: The current phase. An export reports "copying on the server", "fetching" and, for SQL output,
+            "writing SQL". An import reports "reading" (only from a pipe), "sending" and "applying". A short phase
+            may not be reported.
+        done: The number of bytes processed so far in this phase.
+        total: The total number of bytes in this phase, or 0 if the total is unknown.
+    """
 
     name: str
     done: int
@@ -38,7 +46,15 @@ Watch = Callable[[Step], None]
 
 
 class Exported(msgspec.Struct, frozen=True):
-    """A file that was written. size: bytes; bookmark: the entry that it shows exactly; served_by: the copy's actor."""
+    """The result of a successful export.
+
+    Attributes:
+        path: The path that the export was written to.
+        size: The size of the output in bytes.
+        bookmark: The bookmark of the exported state. The output includes every write up to this bookmark, and no
+            later write.
+        served_by: The name of the primary or replica that supplied the data.
+    """
 
     path: str
     size: int
@@ -47,10 +63,19 @@ class Exported(msgspec.Struct, frozen=True):
 
 
 class ImportedFile(msgspec.Struct, frozen=True):
-    """A file that was applied, whole. size: bytes; bookmark: its entry.
+    """The result of a successful import. The whole file was committed in one transaction.
 
-    statements: how many ran; changes, rows_read: rows, `StatementMeta` says how exactly; these are 0 for a SQLite file;
-    last_row_id: of the row inserted last; size_after: of the database in bytes; region: of who applied it.
+    Attributes:
+        path: The path of the imported file.
+        size: The size of the imported file in bytes.
+        statements: The number of SQL statements that ran, or 0 for a SQLite file.
+        bookmark: The database's bookmark after the import. A session that starts from it sees the imported data.
+        served_by: The name of the primary that applied the import.
+        changes: The number of rows inserted, updated or deleted, including by triggers, or 0 for a SQLite file.
+        rows_read: An estimate of the number of rows read, or 0 for a SQLite file.
+        last_row_id: The rowid of the last inserted row.
+        size_after: The size of the database in bytes after the import.
+        region: The region of the primary that applied the import.
     """
 
     path: str
@@ -78,7 +103,8 @@ class Way:
         except NoReply as error:
             raise Unreachable(self.actor, error.reason) from error
         if not isinstance(reply, kind):
-            raise Unreachable(self.actor, f"it answered {type(reply).__name__} to {type(request).__name__}")
+            reason = f"unexpected response {type(reply).__name__} to the request {type(request).__name__}"
+            raise Unreachable(self.actor, reason)
         return reply
 
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
@@ -153,8 +179,10 @@ def beside(path: Path) -> Generator[Path]:
     for end in ("-wal", "-journal"):
         left = path.with_name(f"{path.name}{end}")
         if left.exists() and left.stat().st_size:
-            problem = "belongs to the database there, which is in use or was not closed"
-            raise ParameterError(f"{left} {problem}: close that, or take another name")
+            raise ParameterError(
+                f"cannot export to {path}: {left} shows that the database there is in use or was not closed cleanly",
+                "Close that database, or export to another path.",
+            )
     temporary = path.with_name(f".{path.name}.{token_hex(4)}")
     try:
         yield temporary

@@ -22,6 +22,7 @@ from raylite.router.transfer.moving import Step, Watch
 
 STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
+SPLIT_IMPORT: Final = "Split the data into smaller SQL files, and import them one at a time."
 
 _POLL_MS: Final = 50
 _READ_BYTES: Final = 1 << 20
@@ -63,13 +64,15 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
                     break
                 size += len(block)
                 if size > limits.TRANSFER_BYTES:
-                    raise LimitExceeded(str(stream), size, limits.TRANSFER_BYTES, "bytes")
+                    raise LimitExceeded(
+                        f"the input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
+                    )
                 file.write(block)
                 watch(Step("reading", size, 0))
     finally:
         os.close(descriptor)
     if not size:
-        raise ParameterError(f"{stream} gave no data. Check the command that writes to the pipe")
+        raise ParameterError(f"no data was read from {stream}", "Check the command that writes to the pipe.")
 
 
 def send(source: Path, stream: Path, stop: Stop) -> None:

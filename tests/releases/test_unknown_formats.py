@@ -99,5 +99,5 @@ def test_later_catalogue_is_refused_even_if_the_directory_does_not_say_so(tmp_pa
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(schema.migrate, "__defaults__", ((*schema.MIGRATIONS, ()),))
         run(tmp_path)
-    with pytest.raises(UnsupportedVersion, match="The catalogue"):
+    with pytest.raises(UnsupportedVersion, match=r"^the catalogue"):
         run(tmp_path)

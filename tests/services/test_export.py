@@ -135,7 +135,7 @@ def test_a_failed_export_leaves_the_old_file_and_nothing_else(tmp_path: Path) ->
         await system.query(PRIMARY, "CREATE VIRTUAL TABLE words USING fts5(word)")
         with pytest.raises(NotAllowed, match="words"):
             await driver.database().export(target)
-        with pytest.raises(ParameterError, match="there is no folder"):
+        with pytest.raises(ParameterError, match="there is no directory"):
             await driver.database().export(tmp_path / "nowhere" / "copy.db")
         with pytest.raises(ParameterError):
             await driver.database().export(target, kind="sqlite", tables=["t"])

@@ -87,6 +87,6 @@ def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
     monkeypatch.setattr(final_upload, "TOTAL_SECONDS", 0.0)
     monkeypatch.setattr(api._process, "node", ClusterFile("nowhere", "", ()))
     monkeypatch.setattr(api._process, "cluster", api.nodes.cluster_name())
-    with pytest.warns(RuntimeWarning, match=r"did not answer.*still in the followers' journals"):
+    with pytest.warns(RuntimeWarning, match=r"did not respond.*still in the followers' journals"):
         raylite.shutdown()
     assert api._process.settings is None

@@ -106,7 +106,7 @@ def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
         *others, last = await create_many(world)
         world.cluster.up.clear()
         await asyncio.gather(*(world.now.wake(name) for name in others[: at_once(world)]))
-        with pytest.raises(Unreachable, match="being woken"):
+        with pytest.raises(Unreachable, match="waiting for other databases to wake"):
             await world.now.wake(last)
         assert (await world.now.lookup(last)).asleep
         monkeypatch.undo()
@@ -280,7 +280,9 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
         del system.around.services["primary:shop"]
 
         async def crashed() -> bool:
-            return [str(one) for one in system.around.crashes if "settled" in str(one)] != []
+            return [
+                str(one) for one in system.around.crashes if "closed the database for hibernation" in str(one)
+            ] != []
 
         await until(crashed)
         system.around.crashes.clear()

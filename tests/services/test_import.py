@@ -212,7 +212,7 @@ def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
         for offset, data in ((-1, b"x"), (0, b"four"), (3, b"x")):
             with pytest.raises(ParameterError):
                 await driver.request(PRIMARY, WriteImport(opened.transfer, offset, data), 10)
-        with pytest.raises(ParameterError, match="digest"):
+        with pytest.raises(ParameterError, match="checksum does not match"):
             await driver.request(PRIMARY, RunImport(opened.transfer, "0" * 32, 10.0), 10)
         with pytest.raises(OutcomeUnknown, match="already"):
             await driver.request(PRIMARY, RunImport(opened.transfer, "0" * 32, 10.0), 10)

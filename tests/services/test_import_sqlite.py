@@ -107,7 +107,7 @@ def test_what_does_not_fit_is_refused_and_changes_nothing(tmp_path: Path) -> Non
     reserved.write_bytes(content)
 
     async def case(system: LocalSystem, driver: Driver) -> None:
-        with pytest.raises(NotAllowed, match="has tables"):
+        with pytest.raises(NotAllowed, match="database that is not empty"):
             await driver.database().import_file(path)
         await empty(system)
         before = await system.query(PRIMARY, "SELECT 1")

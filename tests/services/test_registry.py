@@ -123,7 +123,7 @@ def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_
         await world.system.end("follower:2")
         assert await world.create("a") == [f"follower:{number}" for number in (0, 1, 3, 4, 5)]
         del world.cluster.alive[4]
-        with pytest.raises(Unreachable, match="4 of 5 answer"):
+        with pytest.raises(Unreachable, match=r"needs 5 followers that respond .* found only 4\."):
             await world.create("b")
         world.system.start_follower(2)
         entry = await world.now.lookup("b")
@@ -228,7 +228,9 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
 
         async def only_b() -> bool:
             problems = (await world.now.status()).problems
-            return ("primary", "b", "", False) in world.cluster.done and any("a: " in one for one in problems)
+            return ("primary", "b", "", False) in world.cluster.done and any(
+                "database 'a' could not start: " in one for one in problems
+            )
 
         await until(only_b)
         world.cluster.failing.clear()

@@ -160,9 +160,7 @@ def test_without_another_follower_status_says_what_is_needed(tmp_path: Path) -> 
         await system.end("follower:4")
 
         async def said() -> bool:
-            return "follower:4 is gone, and there is no other follower to take its place" in await problems(
-                primary
-            )
+            return "no spare follower is available to replace follower:4" in await problems(primary)
 
         await until(said)
         system.start_follower(5)
@@ -184,7 +182,7 @@ def test_without_a_quorum_nobody_is_asked_to_join(
             await system.end(f"follower:{index}")
 
         async def silent() -> bool:
-            return (await problems(primary)).count("does not answer") == 3
+            return (await problems(primary)).count("does not respond") == 3
 
         await until(silent)
         monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.1)
@@ -216,7 +214,7 @@ def test_a_follower_is_replaced_by_command(tmp_path: Path, patient: None) -> Non
         assert await primary.replace_follower("follower:2", "follower:6") == "follower:6"
         assert names(primary) == {f"follower:{index}" for index in (0, 1, 3, 4, 6)}
         assert await primary.replace_follower("follower:2") == ""
-        with pytest.raises(NotAllowed, match="member already"):
+        with pytest.raises(NotAllowed, match="already a follower"):
             await primary.replace_follower("follower:1", "follower:6")
         assert await primary.replace_follower("follower:1") in ("follower:2", "follower:5")
         await write(system, 2)
@@ -227,7 +225,7 @@ def test_a_follower_is_replaced_by_command(tmp_path: Path, patient: None) -> Non
 
 def test_a_command_that_cannot_be_carried_out_says_why(tmp_path: Path, patient: None) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
-        with pytest.raises(Unreachable, match="no other follower"):
+        with pytest.raises(Unreachable, match="no spare follower"):
             await primary.replace_follower("follower:1")
         with pytest.raises(Unreachable, match="follower:9"):
             await primary.replace_follower("follower:1", "follower:9")

@@ -17,7 +17,7 @@ import raylite
 from raylite.actors.cluster import compatibility, nodes, ray_actors, system
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.registry.registry import Registry
-from raylite.policies.errors import NotAllowed, UnsupportedVersion
+from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import Node
 from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
@@ -87,6 +87,30 @@ def test_cluster_of_another_ray_version_is_refused(monkeypatch):
     monkeypatch.setattr(nodes, "connect", lambda *_: check_version_info(metadata, "node"))
     with pytest.raises(UnsupportedVersion, match=r"Ray 2\.1\.0 on Python 3\.9\.1, but this process has Ray"):
         system.start_ray("auto")
+
+
+@pytest.mark.parametrize(
+    ("message", "quoted"),
+    [
+        (
+            "Invalid Ray address: 'http://x'. To fix this, either:\n  1. Unset it",
+            "Invalid Ray address: 'http://x'",
+        ),
+        ("Failed because:\n  the port is closed", "Failed because: the port is closed"),
+        ("No cluster was found.\nTraceback", "No cluster was found."),
+        ("", "ValueError('')"),
+    ],
+)
+def test_ray_connection_error_is_a_complete_message(
+    monkeypatch: pytest.MonkeyPatch, message: str, quoted: str
+) -> None:
+    def connect(*_: object) -> None:
+        raise ValueError(message)
+
+    monkeypatch.setattr(nodes, "connect", connect)
+    with pytest.raises(Unreachable, match="HOST:PORT of the head node") as refused:
+        system.start_ray("auto")
+    assert refused.value.summary == f"the Ray cluster at auto: could not connect: {quoted}"
 
 
 def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):

@@ -57,7 +57,7 @@ def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None
     record = directory.record()
     directory.keep(record, MEMBERS, 5)
     directory.keep(record, MEMBERS, 5)
-    with pytest.raises(Corrupt, match="two first starts were cut short"):
+    with pytest.raises(Corrupt, match="first start was interrupted twice"):
         directory.keep(record, Members(MEMBERS.current[:3]), 5)
     assert directory.registry_members() == MEMBERS
 
@@ -163,7 +163,7 @@ def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_pa
     assert cold_address(original, record, cold) == cold
     shutil.copytree(original.path, tmp_path / "copy")
     copy = DataDirectory(tmp_path / "copy")
-    with pytest.raises(NotAllowed, match="its own"):
+    with pytest.raises(NotAllowed, match="copied data directory with the original's cold storage"):
         cold_address(copy, record, "")
     (tmp_path / "original").rename(tmp_path / "moved")
     assert cold_address(DataDirectory(tmp_path / "moved"), record, "") == cold
@@ -177,5 +177,5 @@ def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_pa
 def test_a_data_directory_that_cannot_be_is_refused_in_words(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
-        with pytest.raises(ParameterError, match="can be no data directory"):
+        with pytest.raises(ParameterError, match="cannot create the data directory"):
             DataDirectory(path).own()

@@ -49,7 +49,7 @@ def test_who_could_not_own_a_data_directory_leaves_it_to_its_owner(
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     owner = DataDirectory(tmp_path)
     owner.own()
-    with pytest.raises(Unreachable, match="another process owns"):
+    with pytest.raises(Unreachable, match="another process has locked this data directory"):
         raylite.init(data_dir=tmp_path)
     recorded = system.ClusterFile("127.0.0.1:1", "", ())
     system.write_cluster_file(tmp_path, recorded)
@@ -64,7 +64,7 @@ def test_a_system_that_a_program_runs_in_itself_is_not_ended_from_outside(tmp_pa
     owner.own()
     recorded = system.ClusterFile("127.0.0.1:1", "", ())
     system.write_cluster_file(tmp_path, recorded)
-    with pytest.raises(Unreachable, match="another process owns"):
+    with pytest.raises(Unreachable, match="another process has locked this data directory"):
         cluster.down(tmp_path)
     assert system.read_cluster_file(tmp_path) == recorded
     owner.disown()
@@ -77,7 +77,7 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     monkeypatch.setattr(limits, "DIRECTORY_LOCK_SECONDS", 0.1)
     directory = DataDirectory(tmp_path)
     journal = Journal.open(tmp_path / "followers" / "0", Owner("follower:0", directory.record().system_id))
-    with pytest.raises(Unreachable, match="runs the system that has its files there"):
+    with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
     journal.close()
     directory.await_journals()
@@ -120,7 +120,7 @@ def test_a_directory_that_takes_nothing_still_tells_whose_it_is(
     ("failures", "said"),
     [
         ({"node-1": "Input/output error"}, "node node-1: Input/output error"),
-        ({}, "node node-1: it has not said"),
+        ({}, "node node-1: the node did not list its data directory"),
     ],
 )
 def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(

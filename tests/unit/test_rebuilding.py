@@ -58,7 +58,7 @@ def test_noted_members_who_all_answer_keep_no_lost_database_from_being_rebuilt()
 
 
 def test_while_a_quorum_answers_nothing_is_lost() -> None:
-    with pytest.raises(NotAllowed, match="3 of its followers hold it"):
+    with pytest.raises(NotAllowed, match="3 of its followers hold its log"):
         look("abcde", {"a": "abcde", "b": "abcde", "c": "abcde", "d": ""}, "")
     with pytest.raises(NotAllowed, match="--gone d"):
         look("abcde", {"a": "abcde", "b": "abcde", "c": "", "e": ""}, "")

@@ -88,7 +88,7 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
     data, node = directory(tmp_path / "data"), old_directory(tmp_path / "node")
     before = sorted(Path(cold).rglob("*"))
     for here, elsewhere in ((data, [node.holding()]), (node, [])):
-        with pytest.raises(NotAllowed, match="2 followers of system old") as refused:
+        with pytest.raises(NotAllowed, match=r"system old \(follower journals found: 2\)") as refused:
             begin(here, cold, elsewhere)
         assert "--discard-followers old" in str(refused.value)
     bare = directory(tmp_path / "bare")
@@ -102,14 +102,14 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
 def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None:
     data, address = directory(tmp_path / "data"), str(tmp_path / "store")
     store = open_store(address)
-    with pytest.raises(Unreachable, match="no marker"):
+    with pytest.raises(Unreachable, match="marker file was not found"):
         begin(data, address, ())
     marker.claim(store, Marker("old"))
-    with pytest.raises(Corrupt, match="does not say which database"):
+    with pytest.raises(Corrupt, match="does not name the catalogue's database"):
         begin(data, address, ())
     (tmp_path / "store" / marker.NAME).unlink()
     marker.claim(open_store(address), Marker("old", REGISTRY))
-    with pytest.raises(Corrupt, match="nothing of the catalogue was uploaded"):
+    with pytest.raises(Corrupt, match="the catalogue was never uploaded"):
         begin(data, address, ())
     assert data.holding() == Holding()
 

@@ -125,7 +125,7 @@ def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     held["node-3"] = Holding(record=ours)
     usable, problems = without_foreign(held, ours)
     assert set(usable) == {"node-0", "node-3"}
-    assert [("other" in one, "third" in one) for one in problems] == [(True, False), (False, True)]
+    assert [("(other)" in one, "(third)" in one) for one in problems] == [(True, False), (False, True)]
 
 
 def test_nodes_of_one_machine_may_share_a_directory() -> None:

@@ -185,11 +185,11 @@ def test_tokens_are_stored_listed_and_revoked(book: TokenBook) -> None:
         for one in (first, second):
             await book.add(one)
         assert await book.all() == [second, first]
-        with pytest.raises(NotAllowed, match="second token a"):
+        with pytest.raises(NotAllowed, match="second token named 'a'"):
             await book.add(made("a")[0])
         await book.revoke("a")
         assert await book.all() == [first]
-        with pytest.raises(NotAllowed, match="none of this name"):
+        with pytest.raises(NotAllowed, match="revoking the unknown token"):
             await book.revoke("a")
 
     run(case)
@@ -209,5 +209,5 @@ def test_there_are_so_many_tokens_at_most(book: TokenBook, monkeypatch: pytest.M
 @pytest.mark.parametrize("name", ["", "-a", "a b", "é", "x" * 65, "a\n"])
 def test_names_of_tokens_have_few_characters(name: str) -> None:
     assert token_name("ci@shop-1.eu") == "ci@shop-1.eu"
-    with pytest.raises(ParameterError, match="no name of a token"):
+    with pytest.raises(ParameterError, match="not a valid token name"):
         token_name(name)
