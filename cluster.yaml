@@ -1,18 +1,28 @@
-# A Ray cluster on AWS for raylite: one head, and workers in three availability zones, each zone a raylite region.
+# A Ray cluster for raylite on AWS: one head node and six workers in three availability zones. Each zone is a raylite
+# region. Fill in a subnet for each zone below, then run these commands from the repository's root:
 #
-#   ray get-auth-token --generate          # once: ~/.ray/auth_token, which the nodes get too
+#   ray get-auth-token --generate          # once; writes ~/.ray/auth_token, which is copied to the nodes
 #   export RAY_AUTH_MODE=token
 #   pip install boto3
-#   ray up cluster.yaml                    # after filling in a subnet of each zone below
-#   ray status                             # on the head: wait until all six workers are there
-#   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'    # raylite inside this cluster
+#   ray up cluster.yaml
+#   ray exec cluster.yaml 'ray status'     # repeat until all six workers are listed
+#   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
 #
-# Any two nodes may be lost, or any one zone, without losing anything acknowledged or the quorum of a database: every
-# node has a follower, and a database's five are on different nodes, at most two in a zone. Of all nodes only the
-# head is not replaceable while it is away: Ray starts nothing anew without it.
-# Ray's AWS provider launches in one AWS region. Machines elsewhere join by hand:
+# S3 credentials: every node needs to read, write, list and delete objects in the bucket. Ray gives its default IAM
+# profile only to the head node, so add an `IamInstanceProfile` to each worker's `node_config`. Without it, `raylite up`
+# succeeds, but primaries on the workers cannot upload to cold storage.
+#
+# Fault tolerance: a database's five followers run on different nodes, at most two in a zone. Losing any two nodes or
+# any one zone therefore loses no acknowledged write. Databases also stay available, unless the head node is lost.
+# About 60 s after the head node is lost, Ray stops its processes on all nodes, which stops every database. No
+# acknowledged write is lost while the disks survive. Start Ray again, then repeat the `raylite up` command.
+#
+# Autoscaling: raylite starts a follower on every node that joins the cluster, up to 64 nodes. Ray's autoscaler never
+# removes a node that runs an actor, so the cluster does not scale down while raylite is running.
+#
+# Other regions: Ray's AWS provider launches nodes in only one AWS region. Add machines elsewhere by hand:
 #   RAY_AUTH_MODE=token ray start --address=HEAD:6379 --labels=ray.io/availability-region=weur
-# A region's label may be any name; those named as D1's location hints (enam, weur, apac, ...) have a place on the map.
+# The region label can be any name. raylite has built-in coordinates for D1's location hints (enam, weur, apac, ...).
 
 cluster_name: raylite
 max_workers: 6
@@ -21,7 +31,7 @@ provider:
   type: aws
   region: us-east-1
   availability_zone: us-east-1a,us-east-1b,us-east-1c
-  # A stopped node keeps its disk, and so its followers' journals.
+  # Stop nodes instead of terminating them. A stopped node keeps its disk, which holds its follower's journal.
   cache_stopped_nodes: true
 
 auth:
@@ -34,13 +44,13 @@ available_node_types:
     labels: {ray.io/availability-region: us-east-1a}
     node_config: &machine
       InstanceType: m7i.large
-      # Canonical's Ubuntu 24.04, whichever is current.
+      # Canonical's current Ubuntu 24.04 image.
       ImageId: resolve:ssm:/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           Ebs: {VolumeSize: 100, VolumeType: gp3}
       SubnetIds: [subnet-of-us-east-1a]
-  # raylite's actors ask for no CPU, so Ray takes their nodes for idle: as many at least as at most keeps them.
+  # Each zone has a fixed size. raylite's actors request no CPUs, so Ray would not start workers for them on demand.
   us-east-1a:
     resources: {}
     labels: {ray.io/availability-region: us-east-1a}

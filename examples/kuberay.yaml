@@ -1,18 +1,31 @@
-# A Ray cluster for raylite on Kubernetes: a head and five nodes in three zones, each zone a raylite region, each node with a
-# disk of its own that outlives its pod. It needs the KubeRay operator, 1.5 or later, and an image with Ray and raylite, made in a clone:
+# A Ray cluster for raylite on Kubernetes: one head node and five workers in three zones. Each zone is a raylite region.
+# Each node has its own persistent volume, so a restarted pod finds its follower's journal again.
+#
+# This file needs the KubeRay operator 1.5.1 or later, and an image with Ray and raylite. Build the image in a clone of
+# the repository, with this Dockerfile:
 #
 #   FROM rayproject/ray:2.60.0-py311
-#   COPY . /tmp/raylite
+#   COPY --chown=1000:100 . /tmp/raylite
 #   RUN pip install /tmp/raylite
 #
-#   kubectl apply -f examples/kuberay.yaml               # after filling in image, zones and storage
+# Fill in the image, zones and storage below, then run:
+#
+#   kubectl apply -f examples/kuberay.yaml
 #   HEAD=$(kubectl get pod -l ray.io/cluster=raylite,ray.io/node-type=head -o name)
-#   kubectl exec $HEAD -- ray status                     # wait until all five workers are there
+#   kubectl exec $HEAD -- ray status                     # repeat until all five workers are listed
 #   kubectl exec $HEAD -- raylite up --cold s3://bucket/prefix
 #
-# Any two nodes may be lost, or any one zone, without losing anything acknowledged or the quorum of a database. A pod that
-# comes back finds its follower's journal on its disk. When the head's pod is replaced Ray starts all others anew, unless
-# gcsFaultToleranceOptions name a Redis: run `raylite up` again then, and all that was acknowledged is there.
+# S3 credentials: every pod needs to read, write, list and delete objects in the bucket. This file sets no credentials.
+# Add a service account or the AWS_* environment variables to the head and to every worker group.
+#
+# Fault tolerance: losing any two nodes or any one zone loses no acknowledged write. Databases also stay available,
+# unless the head pod is lost. Losing the head pod stops every database after about 60 s, and all of Ray's nodes
+# restart. Run the `raylite up` command again then. No acknowledged write is lost while the volumes survive.
+# Ray's GCS fault tolerance (`gcsFaultToleranceOptions`, with Redis) is designed to keep the workers running instead,
+# but has not been tested with raylite.
+#
+# Autoscaling: raylite starts a follower on every node that joins the cluster, up to 64 nodes. Ray's autoscaler never
+# removes a node that runs an actor, so the cluster does not scale down while raylite is running.
 
 apiVersion: v1
 kind: List

@@ -1,14 +1,21 @@
-# A Ray cluster for raylite on machines of one's own. Each needs ssh, rsync and Python 3.11 or later with venv, and in the
-# file ~/region the name of the region that it is in: any name; weur, enam, apac, ... have a place on the map.
+# A Ray cluster for raylite on your own machines. Each machine needs ssh, rsync, and Python 3.11 or later with venv.
+# Each also needs a file ~/region that holds the name of its region. Any name works. raylite has built-in coordinates
+# for D1's location hints (enam, weur, apac, ...).
 #
-#   ray get-auth-token --generate                    # once: ~/.ray/auth_token, which the machines get too
+# Fill in the addresses and the ssh user below, then run these commands from the repository's root:
+#
+#   ray get-auth-token --generate                    # once; writes ~/.ray/auth_token, which is copied to the machines
 #   export RAY_AUTH_MODE=token
-#   ray up examples/own_machines.yaml                # from the project's folder, after filling in addresses and user
-#   ray exec examples/own_machines.yaml 'ray status'                              # wait until all workers are there
+#   ray up examples/own_machines.yaml
+#   ray exec examples/own_machines.yaml 'ray status'                              # repeat until all workers are listed
 #   ray exec examples/own_machines.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
 #
-# With five machines any two may be lost, but not the head while Ray is to start something anew. Cold storage is a place that
-# all machines see: without one followers keep all that is ever written.
+# Cold storage: every machine needs access to it, including credentials for the bucket. Without cold storage, followers
+# never truncate their logs, so their journals grow with every write.
+#
+# Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available, unless
+# the head node is lost. About 60 s after the head node is lost, Ray stops its processes on all machines, which stops
+# every database. No acknowledged write is lost while the disks survive. Start Ray again, then repeat `raylite up`.
 
 cluster_name: raylite
 
@@ -30,7 +37,8 @@ setup_commands:
   - python3 -m venv ~/venv && ~/venv/bin/pip install ~/raylite
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
 
-# Ray's newer autoscaler starts no workers on machines that it is given (https://github.com/ray-project/ray/issues/57153).
+# Ray's autoscaler v2 is turned off, because it starts no workers with the `local` provider.
+# See https://github.com/ray-project/ray/issues/57153.
 head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
