@@ -1,8 +1,9 @@
-"""A FastAPI application over a raylite database: orders that every reader sees who has seen their bookmark.
+"""A FastAPI application that stores orders in raylite and uses bookmarks so that clients read their own writes.
 
     raylite up && uvicorn --app-dir examples fastapi_app:app
 
-Each answer has the header `x-bookmark`; a client that sends it back reads at least that state, from the nearest copy.
+Each response carries a bookmark in the `x-bookmark` header. A client sends that header with its next request. The
+request then sees that state of the database or a later state, even when a nearby replica serves it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import raylite
 
 
 class Order(BaseModel):
-    """What a client sends."""
+    """The request body of a new order."""
 
     customer: str
     qty: int
@@ -27,7 +28,7 @@ class Order(BaseModel):
 
 @asynccontextmanager
 async def lifespan(application: FastAPI) -> AsyncIterator[None]:
-    """The database, and its table; a connection for all requests."""
+    """Create the database and its table if needed, and open one connection that all requests share."""
     name = os.environ.get("ORDERS_DATABASE", "orders")
     application.state.database = database = await raylite.connect_async(name, create=True)
     await database.exec(
@@ -40,7 +41,7 @@ app = FastAPI(lifespan=lifespan)
 
 
 async def session_of(x_bookmark: Annotated[str, Header()] = "") -> raylite.AsyncSession:
-    """A session that goes on where the client's last answer was."""
+    """Start a session from the bookmark that the client sent, if any."""
     database: raylite.AsyncDatabase = app.state.database
     return database.with_session(x_bookmark)
 
@@ -50,7 +51,7 @@ Session = Annotated[raylite.AsyncSession, Depends(session_of)]
 
 @app.post("/orders")
 async def order(order: Order, session: Session, response: Response) -> dict[str, object]:
-    """Stores an order."""
+    """Store an order and return its id."""
     insert = session.prepare("INSERT INTO orders (customer, qty) VALUES (?, ?) RETURNING id")
     found = await insert.bind(order.customer, order.qty).all()
     response.headers["x-bookmark"] = session.bookmark
@@ -59,7 +60,7 @@ async def order(order: Order, session: Session, response: Response) -> dict[str,
 
 @app.get("/orders/{customer}")
 async def orders(customer: str, session: Session, response: Response) -> list[dict[str, object]]:
-    """A customer's orders."""
+    """Return a customer's orders."""
     found = await session.prepare("SELECT id, qty FROM orders WHERE customer = ?").bind(customer).all()
     response.headers["x-bookmark"] = session.bookmark
     return list(found.results)

@@ -1,6 +1,9 @@
-"""LangGraph keeps the states of its threads in raylite: any process of the cluster goes on where another one was.
+"""Store LangGraph checkpoints in raylite, so that any process in the cluster can resume a LangGraph thread.
 
-`pip install langgraph langgraph-checkpoint-sqlite`, then `python examples/langgraph_memory.py` again and again.
+    pip install langgraph langgraph-checkpoint-sqlite
+    python examples/langgraph_memory.py
+
+Run the program several times. Each run resumes from the last checkpoint and increments a counter.
 """
 
 from __future__ import annotations
@@ -17,41 +20,41 @@ from raylite import dbapi
 
 
 class RayliteSaver(SqliteSaver):
-    """LangGraph's checkpointer for SQLite, over a database of this name; its asynchronous methods wait on threads."""
+    """LangGraph's SQLite checkpointer, backed by the named raylite database."""
 
     def __init__(self, name: str) -> None:
         super().__init__(dbapi.connect(name, create=True, consistency="always-primary"))
 
     async def aget_tuple(self, config: Any) -> Any:
-        """See `get_tuple`."""
+        """Run `get_tuple` in a worker thread."""
         return await asyncio.to_thread(self.get_tuple, config)
 
     async def alist(self, config: Any, **options: Any) -> AsyncIterator[Any]:
-        """See `list`."""
+        """Run `list` in a worker thread."""
         for one in await asyncio.to_thread(lambda: list(self.list(config, **options))):
             yield one
 
     async def aput(self, *arguments: Any) -> Any:
-        """See `put`."""
+        """Run `put` in a worker thread."""
         return await asyncio.to_thread(self.put, *arguments)
 
     async def aput_writes(self, *arguments: Any, **options: Any) -> None:
-        """See `put_writes`."""
+        """Run `put_writes` in a worker thread."""
         await asyncio.to_thread(self.put_writes, *arguments, **options)
 
     async def adelete_thread(self, thread_id: str) -> None:
-        """See `delete_thread`."""
+        """Run `delete_thread` in a worker thread."""
         await asyncio.to_thread(self.delete_thread, thread_id)
 
 
 class State(TypedDict):
-    """What the graph remembers."""
+    """The graph's state, which is saved in each checkpoint."""
 
     visits: int
 
 
 def main() -> None:
-    """Counts how often it was run."""
+    """Print how many times this program has run."""
     graph = StateGraph(State)
     graph.add_node("visit", lambda state: {"visits": state["visits"] + 1})
     graph.add_edge(START, "visit")

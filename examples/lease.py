@@ -1,6 +1,7 @@
-"""One of many programs leads at a time: `Lease` is a lock that ends by itself, with a number that only rises.
+"""Leader election with raylite. `Lease` is a lock that expires and that gives each holder a fencing token.
 
-Run `python examples/lease.py` several times at once. Whoever leads works for a while; stop it, and another one does.
+Run `python examples/lease.py` in several terminals at once. One process becomes the leader for ten seconds. If you
+stop the leader, another process takes over when the lease expires.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ import raylite
 
 
 class Lease:
-    """What one holder at a time has, for so many seconds from each `take` on. Time is that of the database's primary.
+    """A lock that expires `seconds` after each successful `take`, measured by the clock of the database's primary.
 
-    A program that was away for long may still believe that it leads. So each holder has a higher `number` than those
-    before: what it writes should ask in the same transaction whether that still counts, see `holds`.
+    A process that was paused may still believe that it holds an expired lease. Each new holder therefore gets a higher
+    `number`, which serves as a fencing token. Call `holds` in every transaction that only the leader may commit.
     """
 
     def __init__(self, database: raylite.Database, name: str, seconds: float = 10.0) -> None:
@@ -26,13 +27,13 @@ class Lease:
         ).run()
 
     def take(self) -> bool:
-        """Whether it is ours from now on, or still; to be called again well before its time is over."""
+        """Acquire or renew the lease, and return True on success. Renew the lease well before it expires."""
         number = self._database.run_transaction(self._take)
         self.number = number or self.number
         return number > 0
 
     def _take(self, tx: raylite.Transaction) -> int:
-        """Its number, 0 if another one has it; that counts once the transaction has taken effect."""
+        """Claim the lease in `tx`. Return the fencing token, or 0 if another process holds the lease."""
         find = "SELECT holder, number, until > unixepoch('subsec') AS runs FROM lease WHERE name = ?"
         found = tx.prepare(find).bind(self._name).first() or {"holder": "", "number": 0, "runs": 0}
         if found["runs"] and found["holder"] != self._holder:
@@ -44,28 +45,28 @@ class Lease:
         return number
 
     def holds(self, tx: raylite.Transaction) -> bool:
-        """Whether nobody has taken it since: what this transaction writes is then the leader's."""
+        """Return True if no other process has acquired the lease since this holder's last successful `take`."""
         newest = tx.prepare("SELECT number FROM lease WHERE name = ?").bind(self._name).first("number")
         return newest == self.number
 
     def leave(self) -> None:
-        """Others need not wait for its end."""
+        """Release the lease, so that other processes need not wait for it to expire."""
         end = "UPDATE lease SET until = 0 WHERE name = ? AND number = ?"
         self._database.prepare(end).bind(self._name, self.number).run()
 
 
 def main() -> None:
-    """Leads for ten seconds, once it may."""
+    """Wait for the lease, then hold it for ten seconds."""
     lease = Lease(raylite.connect("shop", create=True), "leader", seconds=5.0)
     while not lease.take():
-        print("another one leads")
+        print("waiting: another process is the leader")
         time.sleep(1)
     for _ in range(10):
         time.sleep(1)
         if not lease.take():
-            print("lost it")
+            print("lost the lease to another process")
             return
-        print(f"leads, number {lease.number}")
+        print(f"this process is the leader (fencing token {lease.number})")
     lease.leave()
 
 

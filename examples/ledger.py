@@ -1,6 +1,6 @@
-"""A Ray job that may die at any time, and goes on where it was: each unit of work counts once, however often it ran.
+"""A Ray job that resumes after a crash. Each unit of work is counted exactly once, even if its task runs several times.
 
-`python examples/ledger.py`; stop it in the middle, and run it again.
+Run `python examples/ledger.py`, interrupt it, and run it again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ UNITS = 200
 
 
 def prepare(database: raylite.Database) -> None:
-    """The ledger, and what the job comes to."""
+    """Create the tables for the finished units and the running total."""
     database.exec(
         """
         CREATE TABLE IF NOT EXISTS finished (unit INTEGER PRIMARY KEY);
@@ -26,7 +26,7 @@ def prepare(database: raylite.Database) -> None:
 
 
 def finish(database: raylite.Database, unit: int, result: int) -> bool:
-    """Adds the result and notes the unit, both or neither; False if that was done before."""
+    """Record the unit and add its result in one transaction. Return False if the unit was already recorded."""
 
     def note(tx: raylite.Transaction) -> bool:
         if not tx.prepare("INSERT OR IGNORE INTO finished VALUES (?)").bind(unit).run().meta.changes:
@@ -39,17 +39,17 @@ def finish(database: raylite.Database, unit: int, result: int) -> bool:
 
 @ray.remote(num_cpus=0.1, max_retries=-1)
 def work(name: str, unit: int) -> None:
-    """One unit. Ray runs it again if its process dies."""
+    """Process one unit of work. Ray retries the task if its worker process dies."""
     time.sleep(0.05)
     finish(raylite.connect(name), unit, unit * unit)
 
 
 def main(name: str = "ledger") -> None:
-    """Does what is not done yet."""
+    """Process the unfinished units, then print the total."""
     database = raylite.connect(name, create=True)
     prepare(database)
     finished = {row[0] for row in database.prepare("SELECT unit FROM finished").raw()}
-    print(f"{len(finished)} of {UNITS} units were finished before")
+    print(f"{len(finished)} of {UNITS} units were already finished")
     ray.get([work.remote(name, unit) for unit in range(UNITS) if unit not in finished])
     print("the sum of all squares is", database.prepare("SELECT n FROM total").first("n"))
 

@@ -1,7 +1,10 @@
-"""Optuna's journal in raylite: workers on any node add to one study, and none of it is lost with a node.
+"""Store Optuna's journal in raylite, so that workers on any node can add trials to the same study.
 
-`pip install optuna`, then `python examples/optuna_journal.py` several times at once. A storage of tables works as well,
-`storage="raylite:///studies"`; the journal asks for less, and can be read again from any place.
+    pip install optuna
+    python examples/optuna_journal.py
+
+Run the program in several terminals at once. Optuna's relational storage also works, with
+`storage="raylite:///studies"`.
 """
 
 from __future__ import annotations
@@ -17,11 +20,11 @@ from optuna.storages.journal import BaseJournalBackend
 import raylite
 
 AT_ONCE = 10_000
-"""Records of one answer."""
+"""The maximum number of records that one query fetches."""
 
 
 class RayliteJournal(BaseJournalBackend):
-    """A table of log records, in the order in which all workers agree."""
+    """An Optuna journal backend that stores records in a table. All workers see the records in the same order."""
 
     def __init__(self, name: str) -> None:
         self._database = raylite.connect(name, create=True)
@@ -31,7 +34,7 @@ class RayliteJournal(BaseJournalBackend):
         self._session = self._database.with_session("always-primary")
 
     def read_logs(self, log_number_from: int) -> Iterator[dict[str, Any]]:
-        """All records from this number on, which begins at 0."""
+        """Yield the records from `log_number_from` onward. The first record has the number 0."""
         after = self._session.prepare(f"SELECT log FROM journal WHERE n > ? ORDER BY n LIMIT {AT_ONCE}")
         while found := after.bind(log_number_from).raw():
             for (log,) in found:
@@ -39,7 +42,7 @@ class RayliteJournal(BaseJournalBackend):
             log_number_from += len(found)
 
     def append_logs(self, logs: list[dict[str, Any]]) -> None:
-        """Adds them: all, behind each other."""
+        """Append the records in order, in one transaction."""
         if logs:
             add = self._session.prepare("INSERT INTO journal (log) VALUES (?)")
             add.run_many([(json.dumps(one),) for one in logs])
@@ -52,11 +55,11 @@ class RayliteJournal(BaseJournalBackend):
 
 
 def main() -> None:
-    """Twenty trials more, for whichever study is there."""
+    """Create or load the study, and run twenty more trials."""
     storage = JournalStorage(RayliteJournal("studies"))
     study = optuna.create_study(study_name="square", storage=storage, load_if_exists=True)
     study.optimize(lambda trial: trial.suggest_float("x", -9, 9) ** 2, n_trials=20)
-    print(f"{len(study.trials)} trials, the best {study.best_value:.4f}")
+    print(f"{len(study.trials)} trials, best value {study.best_value:.4f}")
 
 
 if __name__ == "__main__":

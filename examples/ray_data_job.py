@@ -1,9 +1,9 @@
-"""A Ray Data job over a raylite database: revenue by country, read in parallel and written back in one transaction.
+"""A Ray Data job that reads orders from raylite in parallel and writes the revenue per country in one transaction.
 
     python examples/ray_data_job.py [NAME]
 
-It makes the database with some orders if it does not exist. Every part is read at one bookmark, so orders that come in
-meanwhile are in no part.
+The job creates the database with sample orders if needed. All blocks are read at the same bookmark, so the job sees a
+consistent snapshot and ignores orders that arrive during the read.
 """
 
 import sys
@@ -17,7 +17,7 @@ COUNTRIES = ("at", "ch", "de", "fr")
 
 
 def prepare(name: str) -> None:
-    """Some orders to count, once."""
+    """Create the tables, and insert sample orders if there are none."""
     with dbapi.connect(name, create=True) as connection:
         connection.executescript(
             """
@@ -32,13 +32,13 @@ def prepare(name: str) -> None:
 
 @ray.remote(num_cpus=0.1)
 def store(name: str, totals: list[tuple[str, int]]) -> int:
-    """In a task the database's name is enough; all rows are written, or none."""
+    """Write the totals in one transaction. A Ray task needs only the database's name to connect."""
     with dbapi.connect(name) as connection:
         return connection.executemany("REPLACE INTO revenue VALUES (?, ?)", totals).rowcount
 
 
 def main(name: str) -> None:
-    """Reads, adds up, writes back and shows what is there then."""
+    """Sum the orders by country, store the totals, and print them."""
     prepare(name)
     orders = raylite.read_sql("SELECT id, country, cents FROM orders", name, parallelism=4, column="id")
     sums = orders.groupby("country").sum("cents").take_all()

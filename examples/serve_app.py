@@ -1,8 +1,9 @@
-"""A Ray Serve deployment over a raylite database: counters that no replica of the deployment keeps.
+"""A stateless Ray Serve deployment that keeps its counters in raylite.
 
     RAY_ADDRESS=auto python examples/serve_app.py [NAME]
 
-Any replica may be killed or scaled away: what `add` returned is stored by a quorum.
+Serve can kill or remove any replica of the deployment without losing a count, because `add` returns only after its
+write is committed.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ api = FastAPI()
 @serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0})
 @serve.ingress(api)
 class Counters:
-    """Counters by name."""
+    """An HTTP service with named counters."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -36,7 +37,7 @@ class Counters:
 
     @api.post("/{name}")
     async def add(self, name: str) -> int:
-        """Adds one, and returns what the counter is then."""
+        """Increment the counter and return its new value."""
         database = await self._opened()
         add = database.prepare(
             "INSERT INTO counters VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n"

@@ -1,4 +1,4 @@
-# What wakes somebody, and why. What to do: docs/operations.md, Metrics.
+# Prometheus alerting rules for raylite. docs/operations/monitoring.md says how to respond to each alert.
 groups:
   - name: raylite
     rules:
@@ -7,33 +7,33 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.database }} refuses queries: no quorum, a full disk, or too much at once"
+          summary: "Database {{ $labels.database }} is refusing queries. Run `raylite status` to check for a lost quorum, a full disk or overload."
       - alert: RayliteQuorumAtRisk
         expr: max by (database) (ray_raylite_followers_missing) > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "too few followers answer {{ $labels.database }}: nothing can be written"
+          summary: "Database {{ $labels.database }} cannot commit writes, because too few of its followers respond. Run `raylite status` to find the missing followers."
       - alert: RayliteSilent
         expr: absent(ray_raylite_problems)
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "nothing is heard of raylite"
+          summary: "Prometheus receives no raylite metrics. Check that raylite is running and that Prometheus can scrape Ray's nodes."
       - alert: RayliteProblem
         expr: max by (actor) (ray_raylite_problems) > 0
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.actor }} says that something is wrong: `raylite status`"
+          summary: "{{ $labels.actor }} reports a problem. Run `raylite status` for the details."
       - alert: RayliteReplicaLate
         expr: max by (actor) (ray_raylite_confirm_lag_seconds > 5 and changes(ray_raylite_confirm_lag_seconds[1m]) > 0)
         for: 2m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.actor }} shows writes {{ $value }} s late"
+          summary: "{{ $labels.actor }} lags {{ $value }} s behind its primary. Check the replica's node and network."
       - alert: RayliteBackupUnproven
         expr: max by (database) (ray_raylite_cold_verified_age_seconds) > 3 * 86400
         labels: {severity: warn}
         annotations:
-          summary: "cold storage of {{ $labels.database }} was not compared for {{ $value | humanizeDuration }}"
+          summary: "The cold storage of database {{ $labels.database }} has not been verified automatically for {{ $value | humanizeDuration }}. Run `raylite status` to look for the cause, and `raylite verify {{ $labels.database }}` to verify it now."

@@ -1,5 +1,9 @@
-# workerd serve raylite.capnp, beside `raylite up --http 8787`. TOKEN is what `raylite token create worker --scope write
-# --database guests` shows; `raylite create guests` makes the database.
+# A workerd configuration that connects the D1 binding of worker.mjs to raylite. To run it:
+#
+#   raylite up --http 8787
+#   raylite create guests
+#   raylite token create worker --scope write --database guests    # replace TOKEN below with the printed token
+#   workerd serve raylite.capnp
 using Workerd = import "/workerd/workerd.capnp";
 
 const config :Workerd.Config = (

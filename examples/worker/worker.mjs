@@ -1,5 +1,6 @@
-// A guest book on workerd, with workerd's own D1 binding over raylite (raylite.capnp says how). A reader who sends back
-// the bookmark of an answer sees at least what that answer showed, whichever region answers.
+// A guest book Worker that uses raylite through workerd's own D1 binding. See raylite.capnp for the setup.
+// Each response carries a bookmark in the x-bookmark header. A client that sends the header with its next request
+// sees that state of the database or a later state, in any region.
 
 const SCHEMA = "CREATE TABLE IF NOT EXISTS guests (id INTEGER PRIMARY KEY, name TEXT NOT NULL, said TEXT NOT NULL)";
 

@@ -1,8 +1,9 @@
-// A miniflare plugin: workerd's own D1 binding, over a raylite gateway. wrangler.json names it in "unsafe.bindings".
+// A Miniflare plugin that connects workerd's own D1 binding to a raylite gateway.
+// wrangler.json loads the plugin under "unsafe.bindings".
 
 const TYPE = "raylite";
 
-// miniflare 5 hands the Worker's whole environment, miniflare 4 the plugin's own bindings.
+// Miniflare 5 passes the Worker's whole environment. Miniflare 4 passes only this plugin's bindings.
 function bindings(options) {
   const entries = Array.isArray(options)
     ? options.map((one) => [one.name, one])
