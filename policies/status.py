@@ -1,4 +1,4 @@
-"""What an actor says of itself when it is asked how it is."""
+"""Status reports of actors, and the results of verification and time travel."""
 
 from __future__ import annotations
 
@@ -11,11 +11,17 @@ BLOCKED: Final = "blocked"
 
 
 class Work(msgspec.Struct):
-    """What a copy of a database has answered since its process began.
+    """Query counters of a primary or replica, since its process started.
 
-    errors: queries that failed by the caller's fault; refused: those that did not come to run, or whose outcome is
-    unknown, not counted as queries; seconds: from arrival to answer, of all that ended well together; writes: of these;
-    quorum_seconds: from when they had run until enough followers had them, of all writes together.
+    Attributes:
+        queries: The number of queries that ran, including those counted in `errors`.
+        errors: The number of queries that failed because the request was invalid.
+        refused: The number of requests that did not run or whose outcome is unknown. `queries` excludes them.
+        rows_read: The estimated number of rows read.
+        rows_written: The estimated number of rows written.
+        seconds: The total time from arrival to response of all successful queries.
+        writes: The number of successful queries that wrote.
+        quorum_seconds: The total time that writes waited for a quorum after they had run.
     """
 
     queries: int = 0
@@ -49,15 +55,31 @@ class UnderWay(msgspec.Struct, frozen=True):
 
 
 class ActorStatus(msgspec.Struct, frozen=True):
-    """One actor. bookmark: text of the newest entry that is confirmed as far as it knows, "" if there is none.
+    """The status of one raylite actor. A field that does not apply to the actor's role has its default value.
 
-    lag_ms: from the primary's confirmation of the newest entry to its being shown here (a replica), else None;
-    answering, needed: followers that answer a primary, and how many it needs; cold: text of the newest entry that cold
-    storage holds, "" if that is not known; problems: in words, none if all is well; verified_seconds: how long ago a
-    primary last compared its database with what cold storage alone gives, None if it has not yet; idle_seconds: how
-    long ago somebody last asked a primary or replica for something; members: the followers that a primary knows to be
-    its database's, () while it does not, or while they change; database_bytes: of a primary's database;
-    under_way: queries without an answer yet; syncs, sync_seconds: of a follower's journal, and how long all took.
+    Attributes:
+        actor: The actor's name, such as `primary:shop`.
+        role: The actor's role, such as `primary`, `replica` or `follower`.
+        region: The region in which the actor runs.
+        pid: The id of the actor's process.
+        state: The actor's current state, such as `serving` or `catching up`.
+        epoch: The epoch that the primary or replica is in.
+        bookmark: The bookmark of the newest committed log entry that the actor has applied, or `""`.
+        lag_ms: A replica's delay between the commit of its newest log entry and applying the entry, or None.
+        wal_bytes: The size of the SQLite write-ahead log.
+        databases: The number of databases whose logs a follower stores.
+        answering: The number of followers that respond to a primary.
+        needed: The number of followers that a primary needs for a quorum.
+        problems: A description of each current problem. The tuple is empty if the actor is healthy.
+        cold: The bookmark of the newest log entry in cold storage, or `""` if the bookmark is unknown.
+        verified_seconds: The time since a primary last verified cold storage, or None before the first verification.
+        idle_seconds: The time since a primary or replica last received a client's request.
+        members: The names of a primary's followers. The tuple is empty while the membership is unknown or changing.
+        work: The actor's query counters, as a `Work` object.
+        database_bytes: The size of a primary's database.
+        under_way: The number of queries in flight.
+        syncs: The number of fsyncs of a follower's journal.
+        sync_seconds: The total duration of the fsyncs of a follower's journal.
     """
 
     actor: str
@@ -115,9 +137,13 @@ class CopyCheck(msgspec.Struct, frozen=True):
 
 
 class Verified(msgspec.Struct, frozen=True):
-    """A database against what cold storage gives of it, at `bookmark`, both read whole.
+    """The result of `Database.verify`, which compares a live database with a copy rebuilt from cold storage.
 
-    pages, digest: what cold storage gives; problems: in words, none if they are the same and both are whole.
+    Attributes:
+        bookmark: The bookmark at which the two copies were compared.
+        pages: The number of pages in the rebuilt copy.
+        digest: A hexadecimal hash of the pages of the rebuilt copy.
+        problems: A description of each problem found. The tuple is empty if both copies are intact and identical.
     """
 
     bookmark: str
@@ -127,7 +153,14 @@ class Verified(msgspec.Struct, frozen=True):
 
 
 class TimeSpan(msgspec.Struct, frozen=True):
-    """How far back a database can be read: texts of bookmarks, and their entries' times, microseconds since 1970."""
+    """The range of a database's history that is available for time travel, returned by `Database.span`.
+
+    Attributes:
+        oldest: The bookmark of the earliest restore point.
+        oldest_us: The time of the earliest restore point, as Unix time in microseconds.
+        newest: The bookmark of the latest restore point.
+        newest_us: The time of the latest restore point, as Unix time in microseconds.
+    """
 
     oldest: str
     oldest_us: int
@@ -136,7 +169,12 @@ class TimeSpan(msgspec.Struct, frozen=True):
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """A restore. bookmark: text of the entry that it is; undo: of the entry before it: restoring that undoes it."""
+    """The result of `Database.restore`.
+
+    Attributes:
+        bookmark: The bookmark of the database immediately after the restore.
+        undo: The bookmark of the database immediately before the restore. Restore to this bookmark to undo the restore.
+    """
 
     bookmark: str
     undo: str

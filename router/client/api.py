@@ -81,18 +81,38 @@ def init(
     hibernate: float = limits.HIBERNATE_SECONDS,
     retention: float = 0,
 ) -> None:
-    """Joins a running system, or starts one; does nothing if this process is in one already.
+    """Join a running raylite system, or start a new system. Do nothing if this process has already joined a system.
 
-    address: a Ray cluster's, else in turn: Ray as this process has initialised it, `RAY_ADDRESS`, the cluster
-    recorded in `data_dir` if it lives, a Ray node in this process. regions: names, or names with (latitude,
-    longitude), that an embedded node shall have; wan: delay messages between them by realistic round trips; cold: a
-    folder that all nodes see or a URL (`s3://`, `gs://`, `az://`) for cold storage, "off" for none; the same as before
-    unless given, at first a folder in `data_dir`; hibernate: seconds until a database that nobody uses has no processes
-    any more, 0 for never; retention: days for which every state of a database can be restored, the same as before
-    unless given, at first 30. These say how a system is started, not what one joins.
-    Raises `Unreachable` or `Unauthorized`, `InvalidName` for regions, `ParameterError` for cold storage and numbers,
-    `NotAllowed` in a process that was forked from one that has been in a system, `UnsupportedVersion` if the
-    cluster, a node or the stored data has a version that this release does not support.
+    `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`, `wan`,
+    `cold`, `hibernate` and `retention` apply only when this call starts the system.
+
+    Args:
+        address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. The default
+            is `RAY_ADDRESS`, then the running cluster that is recorded in the data directory. If there is neither,
+            raylite starts an embedded Ray node, which stops when this process exits.
+        data_dir: The data directory. The default is `RAYLITE_DATA`, or `~/.raylite` if that variable is not set.
+        regions: The regions to simulate, as names or as a mapping from name to `(latitude, longitude)`. The default
+            for an embedded node is `enam`, `weur` and `apac`.
+        wan: Whether to delay messages between the simulated regions by realistic round-trip times.
+        cold: The location of cold storage: a directory that all nodes share, a URL (`s3://`, `gs://` or `az://`), or
+            `"off"`. The default is the previous setting, or a subdirectory of the data directory for a new system.
+        hibernate: The number of idle seconds after which a database hibernates. 0 disables hibernation.
+        retention: The number of days of history to keep for time travel. 0 keeps the previous setting, which is 30
+            days for a new system.
+
+    Raises:
+        Unreachable: The Ray cluster or the system did not respond.
+        Unauthorized: This process has a different cluster token from the system.
+        InvalidName: A region's name or coordinates are invalid.
+        ParameterError: `cold`, `hibernate` or `retention` is invalid.
+        NotAllowed: This process was forked after its parent joined a system.
+        UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
+
+    Example:
+        ```python
+        raylite.init(data_dir="./data", regions=["weur", "apac"], retention=7)
+        db = raylite.connect("shop", create=True)
+        ```
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
@@ -137,12 +157,14 @@ def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
             elif recorded is not None:
                 recorded.check_stopped(path)
             if _process.settings is None:
-                raise Unreachable(f"the system of {path}", "it is not running; start it with `raylite up`")
+                raise Unreachable(
+                    f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
+                )
             undo.pop_all()
 
 
 class Running:
-    """A system in this very process that ends with a `with` block, with `shutdown`, or with the main thread."""
+    """A system that `raylite.local` started in this process. As a context manager, it stops the system on exit."""
 
     def __init__(self, system: LocalSystem) -> None:
         self._system = system
@@ -155,27 +177,46 @@ class Running:
 
     @property
     def lives(self) -> bool:
-        """Whether this process is in it still."""
+        """Whether the system is still running."""
         return _process.local is self._system
 
     def end(self) -> None:
-        """As `shutdown`, unless this process has left it already."""
+        """Stop the system, as `raylite.shutdown` does. Do nothing if the system has already stopped."""
         if self.lives:
             shutdown()
 
 
 def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
-    """From here on this process is in a system of its own, all of it in this very process: no Ray, and no waiting.
+    """Start a complete raylite system inside this process, without Ray, for tests, notebooks and scripts.
 
-    `connect` and all else is as in any other. data_dir: where its files stay, and `raylite up` finds them; unless given
-    it is a folder that goes at the end. Raises `NotAllowed` if this process is in a system already.
+    Later calls to `connect` use this system. All followers share one disk, so the data does not survive the loss of
+    that disk.
+
+    Args:
+        data_dir: A data directory to keep, which `raylite up --data` can open later. The default is a temporary
+            directory that is deleted when the system stops.
+
+    Returns:
+        A context manager that stops the system on exit. `shutdown` and the exit of the main thread also stop the
+        system.
+
+    Raises:
+        NotAllowed: This process has already joined a system, or was forked after its parent joined a system.
+
+    Example:
+        ```python
+        with raylite.local():
+            db = raylite.connect("notes", create=True)
+            assert db.prepare("SELECT 1 + 1 AS n").first("n") == 2
+        ```
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
     with _process.lock, ExitStack() as undo:
         if _process.settings is not None:
             raise NotAllowed(
-                "A second system in one process", "Leave the first one with `raylite.shutdown()`."
+                "calling `raylite.local()` in a process that is already connected to raylite",
+                "Call `raylite.shutdown()` first.",
             )
         undo.callback(shutdown)
         if data_dir is None:
@@ -199,10 +240,13 @@ def _ends_with_python() -> None:
 
 
 def shutdown() -> None:
-    """Leaves the system; an embedded one ends. Data stays. In a forked process it does nothing.
+    """Disconnect this process from raylite, and stop the embedded node or `local` system if this process started it.
 
-    An embedded node first uploads all acknowledged writes to cold storage. If that fails, the node ends all the
-    same, with a `RuntimeWarning`: the writes are still in the data directory.
+    Data is kept, except in the temporary directory of `local`. Existing database handles become unusable. In a forked
+    child process, the call does nothing.
+
+    An embedded node first uploads all acknowledged writes to cold storage. If the upload fails, the node stops with a
+    `RuntimeWarning`, and the writes remain in the data directory.
     """
     if _process.is_forked:
         return
@@ -264,10 +308,28 @@ def _remove(folder: Path) -> None:
 def connect(
     name: str, *, create: bool = False, region: str | None = None, location_hint: str | None = None
 ) -> Database:
-    """The database of this name; joins or starts a system first if need be.
+    """Connect to a database by name. If this process has not joined a system yet, call `init` first.
 
-    create: make it if it does not exist, its primary near `location_hint` (else near here); region: where to call
-    from, this node's unless given. Raises `DatabaseNotFound`, `InvalidName` or `Unreachable`.
+    Args:
+        name: The database's name: 1 to 64 ASCII letters, digits, `-` and `_`, starting with a letter or digit.
+        create: Whether to create the database if it does not exist.
+        region: The client's region, which determines the nearest replica. The default is the region of this node.
+        location_hint: The preferred region for the primary of a new database. The default is the client's region.
+
+    Returns:
+        A handle for the database.
+
+    Raises:
+        DatabaseNotFound: The database does not exist, and `create` is false.
+        InvalidName: The name, region or location hint is invalid.
+        Unavailable: The registry did not respond, or too few followers are available to create the database.
+
+    Example:
+        ```python
+        db = raylite.connect("notes", create=True)
+        db.exec("CREATE TABLE IF NOT EXISTS notes (id INTEGER PRIMARY KEY, body TEXT)")
+        db.prepare("INSERT INTO notes (body) VALUES (?)").bind("hello").run()
+        ```
     """
     init()
     return Database(
@@ -278,7 +340,23 @@ def connect(
 async def connect_async(
     name: str, *, create: bool = False, region: str | None = None, location_hint: str | None = None
 ) -> AsyncDatabase:
-    """As `connect`, for use on the event loop that awaits it."""
+    """Connect to a database from asyncio code. Use the returned handle only on the event loop that awaited this call.
+
+    See `connect` for the arguments and errors.
+
+    Example:
+        ```python
+        import asyncio
+
+
+        async def count_orders():
+            db = await raylite.connect_async("shop")
+            return await db.prepare("SELECT count(*) AS n FROM orders").first("n")
+
+
+        assert asyncio.run(count_orders()) == 2
+        ```
+    """
     joined = await asyncio.to_thread(settings)
     here = region or own_region(joined)
     if region:
@@ -322,7 +400,29 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
 
 
 def set_routing_policy(policy: RoutingPolicy | None) -> None:
-    """Hands a routing policy of one's own to every router of the system; None: the default again."""
+    """Set the policy by which every client of the system chooses a replica or the primary for a session's queries.
+
+    raylite sends the policy to the clients with cloudpickle. A client that cannot unpickle the policy issues a
+    `RuntimeWarning` and uses the default policy.
+
+    Args:
+        policy: An object whose method `rank(caller_region, candidates)` returns some or all of the candidates, best
+            first. Each candidate has the attributes `actor`, `region`, `round_trip_ms`, `lag_ms`, `alive` and
+            `primary`. None restores the default policy, which prefers the nearest candidate.
+
+    Raises:
+        Unreachable: The routing actor did not respond.
+
+    Example:
+        ```python
+        class LeastLag:
+            def rank(self, caller_region, candidates):
+                return sorted(candidates, key=lambda one: (not one.alive, one.lag_ms or 0))
+
+
+        raylite.set_routing_policy(LeastLag())
+        ```
+    """
     init()
     pickled = b"" if policy is None else cloudpickle.dumps(policy)
     background.run(_process.around.call(ROUTING, "set_policy", pickled))

@@ -62,14 +62,15 @@ class Background:
         if self.is_here:
             work.close()
             raise RuntimeError(
-                "called on raylite's own event loop, which would wait for itself: await instead"
+                "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
+                "Call the method from another thread, or use the asyncio API."
             )
         answer: Future[T] = Future()
         try:
             self.loop.call_soon_threadsafe(_begin, work, answer)
             return _result(answer, float("inf") if seconds is None else seconds)
         except CancelledError:
-            raise OutcomeUnknown("this process", "it left the system while a query was under way") from None
+            raise OutcomeUnknown("client", "raylite was shut down while the request was in flight") from None
         finally:
             answer.cancel()
 
@@ -111,7 +112,7 @@ def _result(answer: Future[T], seconds: float) -> T:
     while not answer.done():
         left = deadline - time.monotonic()
         if left <= 0:
-            raise OutcomeUnknown("this process", f"its event loop gave no answer within {seconds:g} s")
+            raise OutcomeUnknown("client", f"the request did not finish within {seconds:g} s")
         with contextlib.suppress(TimeoutError):  # the work's own is raised below
             return answer.result(min(left, _TURN_SECONDS))
     return answer.result()

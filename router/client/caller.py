@@ -35,11 +35,14 @@ if TYPE_CHECKING:
     from raylite.router.client.runtime import Runtime
 
 FORKED = (
-    "raylite in a process that was forked from one that has connected",
-    'Start it with multiprocessing\'s "spawn" or as a Ray task, and connect there.',
+    "using raylite in a process that was forked after its parent connected",
+    'Start the process as a Ray task or with the "spawn" method of multiprocessing, and connect in that process.',
 )
 """What is refused there, and what to do instead: the connections are the parent's, and threads do not come along."""
-LEFT = ("Using a database of a system that this process has left", "Connect again.")
+LEFT = (
+    "using a database handle that was closed by `raylite.shutdown()`",
+    "Connect again to get a new handle.",
+)
 MEASURING = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 
 
@@ -225,7 +228,7 @@ class Caller:
             return await asyncio.wait_for(self.connection(actor), seconds)
         except (Unreachable, TimeoutError):
             self._measure(actor, None)
-            raise Unreachable(actor, "it cannot be connected to") from None
+            raise Unreachable(actor, "the connection attempt failed or timed out") from None
 
     async def connection(self, actor: str) -> Connection:
         """The connection to this actor, dialled if there is none; raises `Unreachable`."""
@@ -246,7 +249,9 @@ class Caller:
             first_ms = 1000 * await connection.ping(limits.CONNECT_SECONDS)
         except Error as error:  # nothing was asked over it yet
             connection.close()
-            raise Unreachable(actor, "it took the connection and says nothing") from error
+            raise Unreachable(
+                actor, "the actor accepted the connection but did not respond to a ping"
+            ) from error
         self._endpoints[actor], self._open[actor] = endpoint, connection
         connection.on_closed(lambda _: self._closed(actor, connection))
         self._measure(actor, None)
@@ -284,7 +289,7 @@ async def watch(connection: Watched, measured: Callable[[float], None]) -> None:
             measured(1000 * await connection.ping(limits.MISSED_SECONDS))
         except Error:  # also that too much waits already: for whom, if nobody answers?
             if connection.waiting:
-                connection.abort(f"no sign of life for {limits.MISSED_SECONDS:g} s")
+                connection.abort(f"the actor did not respond to a ping within {limits.MISSED_SECONDS:g} s")
 
 
 def candidates(

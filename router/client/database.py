@@ -1,9 +1,4 @@
-"""Databases, awaited: queries, and what is asked about a database besides. `raylite.router.sync` has the same for
-callers without a loop.
-
-Every query has a deadline. Errors are those of `raylite.Error`: after any but `OutcomeUnknown` and `PartlyApplied`
-nothing was applied. A cancelled write may have taken effect, as after `OutcomeUnknown`.
-"""
+"""The asyncio API for a database. `raylite.router.client.sync` wraps it for callers without an event loop."""
 
 # ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
 
@@ -53,9 +48,16 @@ T = TypeVar("T")
 
 
 class AsyncDatabase:
-    """One database, asked from one region. Without a session every query goes to the primary, in no order.
+    """The asyncio version of `Database`, created by `raylite.connect_async`.
 
-    seconds: how long a query may take unless its call says otherwise. Use it on one event loop.
+    Use the handle, and every object that it creates, only on the event loop that connected. The errors are the same as
+    for `Database`. If a task is cancelled during a write, the write may still take effect. To limit a call's duration,
+    prefer its `timeout` argument to `asyncio.timeout`, because a cancellation hides the write's outcome.
+
+    Attributes:
+        name: The database's name.
+        region: The client's region, which determines the nearest replica.
+        seconds: The default time limit for a query, in seconds.
     """
 
     def __init__(
@@ -73,67 +75,66 @@ class AsyncDatabase:
         return f"<database {self.name} from {self.region}>"
 
     def prepare(self, sql: str) -> AsyncStatement:
-        """A statement for the primary, compiled when it runs; raises `Invalid` for text that SQLite cannot take."""
+        """Create a statement that runs on the primary. See `Database.prepare`."""
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
     ) -> list[Result]:
-        """Runs the statements on the primary in one transaction: all of them or, on any error, none."""
+        """Run several statements on the primary in one transaction. See `Database.batch`."""
         return await batch_of(self._asker, statements, timeout)
 
     async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
-        """Runs a text of many statements on the primary, each in a transaction of its own. One result each.
-
-        It stops at the first error, and what came before stays: then it raises `PartlyApplied`.
-        """
+        """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
         asked = await run_script(self, sql, timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
-        """A new session.
-
-        constraint: "first-unconstrained" (the nearest copy answers first; so does ""), "first-primary" (for the first
-        query), "always-primary" (each one sees all that anybody was told before), or a bookmark that it must see first,
-        from another session's `bookmark`; raises `BookmarkError` for anything else.
-        """
+        """Create a session that reads from the nearest replica and sees its writes. See `Database.with_session`."""
         state = begin(constraint or FIRST_UNCONSTRAINED)
         return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
 
     def transaction(self) -> AsyncTransaction:
-        """For `async with database.transaction() as tx`: it begins at the primary with its first statement."""
+        """Create an interactive transaction for use with `async with`. See `Database.transaction`.
+
+        Example:
+            ```python
+            import asyncio
+
+
+            async def main():
+                db = await raylite.connect_async("shop")
+                async with db.transaction() as tx:
+                    qty = await tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                    await tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
+
+
+            asyncio.run(main())
+            ```
+        """
         return self.with_session().transaction()
 
     async def run_transaction(
         self, work: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
-        """What the work returns, which is done in a transaction: again in a new one if that was lost, for so long."""
+        """Await a coroutine function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
+
+        See `Database.run_transaction`.
+        """
         return await run_transaction(self.transaction, work, seconds_of(timeout, self.seconds))
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
-        """The database as it was: at a bookmark, or at the newest entry that is not later than a time.
-
-        anywhere: ask the nearest copy, whose node builds that state once from cold storage, instead of the primary.
-        Raises `BookmarkError` or `ParameterError` if cold storage keeps no such state, `Unreachable` if it is away.
-        A time without a zone is UTC. A time in the future raises `ParameterError`.
-        """
+        """Return a read-only view of the database at an earlier bookmark or time. See `Database.at`."""
         bookmark = await self._bookmark_at(moment)
         asker = PrimaryAsker(self._router, self._asker.database_id, self.seconds, bookmark, anywhere=anywhere)
         return AsyncPast(asker, bookmark)
 
     async def restore(self, moment: Moment) -> Restored:
-        """Makes the database what it was then, as one write: sessions go on, and earlier bookmarks stay what they were.
-
-        Raises what `at` and what a write raise, `OutcomeUnknown` too. Restoring its `undo` takes it back.
-        """
+        """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
         return await self._desk.restore(await self._bookmark_at(moment))
 
     async def fork(self, name: str, moment: Moment | None = None) -> AsyncDatabase:
-        """A new database that begins as this one was then, or is now; from there on they have nothing in common.
-
-        Cold storage is not copied; the fork answers once its primary's file was built from there. Raises what `at`
-        does, `DatabaseExists`, `InvalidName`, and `Unreachable` if nobody can say whether it was made.
-        """
+        """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         bookmark = "" if moment is None else await self._bookmark_at(moment)
         return await self._desk.fork(name, bookmark)
 
@@ -141,11 +142,11 @@ class AsyncDatabase:
         return bookmark_in(moment) or await self._desk.moment(past_time_us(moment))
 
     async def verify(self) -> Verified:
-        """Compares the database, whole, with what cold storage alone gives of it; raises `Unreachable`."""
+        """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
         return await self._desk.verify()
 
     async def span(self) -> TimeSpan:
-        """How far back `at` goes."""
+        """Return the earliest and latest points that are available for time travel. See `Database.span`."""
         return await self._desk.span()
 
     async def export(
@@ -159,19 +160,14 @@ class AsyncDatabase:
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Exported:
-        """Writes one state of the database, with all that was acknowledged before, into a file.
-
-        kind: "sql", or "sqlite" for a SQLite database; by the file's name unless given. tables (only these, all if
-        empty), schema, data: what SQL has. The file replaces what was there, once it is whole. Raises `StorageFull`
-        if a copy's node or this one has no room for the database; timeout: seconds, an hour unless given.
-
-        Pipes and symbolic links are written through. A name that implies another format, such as x.csv or x.sql.gz,
-        raises `ParameterError`.
-        """
+        """Export the database as an SQL dump or a SQLite file. See `Database.export`."""
         target, chosen = Path(fspath(path)), Selection(tuple(tables), schema, data)
         form = export_kind(target, kind)
         if form is Kind.SQLITE and chosen != Selection():
-            raise ParameterError("a SQLite file has all tables, their schema and data")
+            raise ParameterError(
+                "the options that select tables, schema or data apply only to SQL exports",
+                "Omit these options, or export to a .sql file.",
+            )
         stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
         bookmark = await self._newest(min(max(stop.left, 0.001), self.seconds))
         exporter = Exporter(self._router, self._asker.database_id, bookmark, stop, progress or _unwatched)
@@ -180,15 +176,7 @@ class AsyncDatabase:
     async def import_file(
         self, path: str | PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
     ) -> ImportedFile:
-        """Applies a file in one transaction: all of it or, on any error, nothing.
-
-        A SQLite database, which its first bytes tell, is taken as it is, into a database without tables; it must be
-        UTF-8. Of SQL: foreign keys are checked at its end, BEGIN and COMMIT do nothing, ROLLBACK and savepoints are
-        refused, and an error tells its line. Other queries of the primary wait meanwhile. Raises `OutcomeUnknown` if
-        nobody can say whether it was applied; timeout: seconds, an hour unless given.
-
-        A pipe is first read to its end, into a temporary file.
-        """
+        """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
         stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
         importer = Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
         return await importer.run(Path(fspath(path)))
@@ -202,7 +190,7 @@ class AsyncDatabase:
         return asked.answer.bookmark
 
     async def info(self) -> DatabaseInfo:
-        """Where the database is, and how its actors are."""
+        """Return the database's id, its regions and the status of its actors. See `Database.info`."""
         return await self._desk.describe()
 
 
@@ -216,9 +204,18 @@ def _unwatched(step: Step) -> None:
 
 
 class DatabaseInfo(msgspec.Struct, frozen=True):
-    """One database. actors: its primary first, then its replicas; those that did not answer are missing.
+    """The placement and status of a database, returned by `Database.info`.
 
-    fork: what it began as, None if it is no fork; asleep: it has no actors until somebody asks for it.
+    Attributes:
+        name: The database's name.
+        database_id: The database's unique id. A later database with the same name has a different id.
+        region: The region of the primary.
+        replicas: The regions that have a read replica.
+        actors: The status of the primary and then of each replica, as `ActorStatus` objects. An actor that did not
+            respond is omitted. The tuple is empty while the database hibernates.
+        fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
+            source database's name), `bookmark` and `time_us` (Unix time in microseconds).
+        asleep: Whether the database is hibernating. The next query wakes a hibernating database.
     """
 
     name: str

@@ -85,7 +85,7 @@ async def _databases(follower: str) -> list[str]:
     """The names of all databases that may have it as a follower, the registry's own first."""
     overview: Overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
     if follower not in overview.actors:
-        raise InvalidName(follower, "the system has no such follower (any more), see `raylite status`")
+        raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries: list[DatabaseEntry] = await handles.call(REGISTRY, "databases", seconds=limits.START_SECONDS)
     asked = [one for one in entries if not one.asleep or _has(one, follower)]
     return [REGISTRY_DATABASE, *(one.name for one in asked if one.members)]  # the others are only begun
@@ -110,4 +110,4 @@ def _check(name: str) -> None:
     except ValueError:
         known = False
     if not known:
-        raise InvalidName(name, "a follower is called follower:0, follower:1 and so on, see `raylite status`")
+        raise InvalidName(name, "followers are named follower:0, follower:1 and so on (see `raylite status`)")

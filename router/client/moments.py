@@ -48,9 +48,9 @@ def past_time_us(moment: Moment) -> int:
     time, now = time_us(moment), wall_us()
     if time > now + CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
-            f"{as_text(time)} is in the future: this machine's clock reads {as_text(now)}. "
+            f"{as_text(time)} is in the future: this machine's clock reads {as_text(now)}",
             "A time without a zone is read as UTC, and a number as seconds since 1970. "
-            "For local time add its offset, as in 2026-01-31T12:00:00+01:00"
+            "To give a local time, add its UTC offset, as in 2026-01-31T12:00:00+01:00.",
         )
     return time
 

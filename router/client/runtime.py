@@ -230,6 +230,9 @@ def _unpickled(policy: bytes) -> RoutingPolicy | None:
     try:
         return cast(RoutingPolicy, cloudpickle.loads(policy))
     except Exception as error:  # noqa: BLE001 - whatever its own code raises
-        reason = f"the system's routing policy cannot be used in this process ({error!r}): the nearest copy is asked"
+        reason = (
+            f"The custom routing policy cannot be loaded in this process: {error!r}. Queries use the nearest replica "
+            "instead. Install the modules that the policy needs on this machine."
+        )
         warnings.warn(reason, RuntimeWarning, stacklevel=2)
         return None

@@ -1,6 +1,6 @@
 """Sessions, and the transactions that callers hold open, awaited.
 
-A session asks one query after the other (docs/architecture.md, Sessions). A transaction reads, decides and writes at
+A session asks one query after the other (docs/internals/architecture.md). A transaction reads, decides and writes at
 the primary, whose other writes wait for its end; or nothing of it was. Its COMMIT is a write like any other: sent again
 under its key if the answer is lost, and applied once at most.
 """
@@ -45,11 +45,9 @@ _NAME_BYTES: Final = 16
 
 
 class AsyncSession:
-    """Queries in order, on the nearest copy: each sees all that the ones before it saw and wrote.
+    """The asyncio version of `Session`: a sequence of queries with sequential consistency.
 
-    One is under way at a time; others wait for it, in the order in which they were called. That is sequential
-    consistency: the session reads its own writes and never goes back in time, whichever copy answers. Use it on one
-    event loop.
+    Tasks on the same event loop may share a session. The session runs one query at a time, in the order of the calls.
     """
 
     def __init__(self, asker: SessionAsker) -> None:
@@ -57,33 +55,33 @@ class AsyncSession:
 
     @property
     def bookmark(self) -> str:
-        """The newest entry that this session has seen, to carry on elsewhere with `with_session`; "" before any."""
+        """The bookmark of the newest state that the session has seen, or `""` if the session has seen no state yet."""
         seen = self._asker.state.bookmark
         return str(seen) if seen else ""
 
     def get_bookmark(self) -> str | None:
-        """`bookmark`, but None before any."""
+        """Return the session's bookmark, or None if the session has no bookmark yet, as D1's `getBookmark` does."""
         return self.bookmark or None
 
     def prepare(self, sql: str) -> AsyncStatement:
-        """A statement of this session; the nearest copy compiles and runs it, and writes reach the primary."""
+        """Create a statement that runs in this session. See `Database.prepare`."""
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
     ) -> list[Result]:
-        """Runs the statements in one transaction, in order: all of them or, on any error, none. One result each."""
+        """Run several statements atomically in this session. See `Database.batch`."""
         return await batch_of(self._asker, statements, timeout)
 
     def see(self, bookmark: str) -> None:
-        """What follows sees this entry as well or, for "first-primary", all that was acknowledged before.
+        """Make the session's later queries see a state that is at least as new as a bookmark. See `Session.see`.
 
-        Any thread may call it. Raises `BookmarkError` for one of another database.
+        Any thread may call this method.
         """
         self._asker.see(bookmark)
 
     def read(self, texts: Sequence[Statement], seconds: float, *, mode: Mode) -> Answer | None:
-        """As `answer`, if this thread, which has no event loop, gets it by itself within `seconds`; else None."""
+        """Internal: try to run a read within `seconds` on the calling thread. Return None if `answer` is needed."""
         if len(texts) > limits.BATCH_STATEMENTS:
             return None
         asked = self._asker.read(mode, tuple(texts), seconds)
@@ -98,7 +96,7 @@ class AsyncSession:
         together: bool | None = None,
         after: str = "",
     ) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came.
+        """Internal: run statements in this session and return the raw response.
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
@@ -106,7 +104,7 @@ class AsyncSession:
         return (await self._asker.ask(mode, counted(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:
-        """A transaction that sees all that the session has seen, as the session then does: `async with` it."""
+        """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
         return AsyncTransaction(TransactionAsker(self._asker))
 
 
@@ -142,7 +140,9 @@ class TransactionAsker:
                 await self._turn.acquire()
         except TimeoutError:
             raise Unreachable(
-                self._router.name, "an earlier query of this transaction is under way"
+                self._router.name,
+                "the query timed out waiting for an earlier query in the same transaction",
+                "Wait for the earlier query to finish, then try again.",
             ) from None
         try:
             left = max(0.001, left - (boottime() - began))
@@ -186,10 +186,13 @@ class TransactionAsker:
 
     async def _ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
         if self.is_over:
-            raise ParameterError("the transaction has ended")
+            raise ParameterError(
+                "a transaction cannot be used after its commit or rollback", "Start a new transaction."
+            )
         if self._lost is not None:
             raise self._lost.with_traceback(None)
-        self._lost = TransactionLost(self._router.name, "its caller has left it")  # unless an answer comes
+        # This error stands unless a response arrives.
+        self._lost = TransactionLost(self._router.name, "the client interrupted a running statement")
         self._commits = mode is Mode.COMMIT
         reply, errand = None, None
         try:
@@ -222,7 +225,7 @@ class TransactionAsker:
             if is_first and not error.may_have_applied:  # it may be tried again, as another one
                 self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
                 raise
-            reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else str(error)
+            reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
             self._lost = TransactionLost(self._router.name, reason)
             raise self._lost from error
         self._lost = None
@@ -230,11 +233,10 @@ class TransactionAsker:
 
 
 class AsyncTransaction:
-    """Statements that see one another's changes, and take effect together at the end of the `async with`, or never.
+    """The asyncio version of `Transaction`, with the same rules and limits.
 
-    An exception inside takes all back. So does `TransactionLost`, which any statement may raise: the primary has
-    changed, or this one was open for more than a minute, or idle for ten seconds. Then run it again, or have
-    `run_transaction` do so. Only the end may raise `OutcomeUnknown`.
+    With `async with`, the transaction commits at the end of the block, or rolls back if the block raises an
+    exception. Cancelling a running statement rolls back the whole transaction.
     """
 
     def __init__(self, asker: TransactionAsker) -> None:
@@ -242,7 +244,7 @@ class AsyncTransaction:
 
     @property
     def is_over(self) -> bool:
-        """Whether it was committed or rolled back."""
+        """Whether the transaction has been finished by `commit`, by `rollback` or by the end of its block."""
         return self._asker.is_over
 
     async def __aenter__(self) -> Self:
@@ -259,29 +261,29 @@ class AsyncTransaction:
             self.leave()
 
     def prepare(self, sql: str) -> AsyncStatement:
-        """A statement of this transaction. SAVEPOINT, RELEASE and ROLLBACK TO are statements here, too."""
+        """Create a statement that runs in this transaction. See `Transaction.prepare`."""
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
     ) -> list[Result]:
-        """Runs the statements in order: all of them or, on any error, none, and the transaction goes on."""
+        """Run several statements atomically in this transaction. See `Transaction.batch`."""
         return await batch_of(self._asker, statements, timeout)
 
     async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came."""
+        """Internal: run statements in this transaction and return the raw response."""
         return (await self._asker.ask(mode, counted(texts), timeout)).answer
 
     async def commit(self, *, timeout: float | None = None) -> None:
-        """Makes it take effect: it is durable, and others see it. Nothing can follow in it."""
+        """Commit the transaction. See `Transaction.commit`."""
         await self._asker.commit(timeout)
 
     async def rollback(self) -> None:
-        """Ends it: nothing of it took effect."""
+        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
         self.leave()
 
     def leave(self) -> None:
-        """As `rollback`, on the event loop, for whoever cannot await."""
+        """Internal: roll back from a callback on the event loop, where `rollback` cannot be awaited."""
         self._asker.roll_back()
 
 

@@ -1,4 +1,4 @@
-"""Statements and past states, awaited, and who asks for them. `raylite.router.sync` has them without a loop.
+"""The asyncio API for statements and past states. `raylite.router.client.sync` has the blocking API.
 
 Parameters are what SQLite has; others are refused before anything is sent.
 """
@@ -43,18 +43,34 @@ Row = dict[str, Value]
 
 
 class Timings(msgspec.Struct, frozen=True):
-    """Milliseconds. sql_duration_ms: in SQLite; round_trip_ms: as this process saw it, all attempts included."""
+    """The durations of a query, in milliseconds.
+
+    Attributes:
+        sql_duration_ms: The time that SQLite spent on the statement.
+        round_trip_ms: The duration of the whole request as the client measured it, including retries. All statements
+            of a batch have the same value.
+    """
 
     sql_duration_ms: float
     round_trip_ms: float
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """Who served a statement, and what it did.
+    """Metadata about a statement's execution: where the statement ran, how long it took and what it changed.
 
-    served_by: the actor's name; duration: milliseconds in SQLite; changes: rows changed; last_row_id: of the last
-    INSERT; size_after: bytes of the database; rows_read, rows_written: estimates, None if unknown; total_attempts:
-    how often the query was sent.
+    Attributes:
+        served_by: The name of the primary or replica that served the statement, such as `replica:shop:weur`.
+        served_by_region: The region of the primary or replica that served the statement.
+        served_by_primary: Whether the primary served the statement.
+        timings: The time spent in SQLite and the duration of the whole request.
+        duration: The time that SQLite spent on the statement, in milliseconds.
+        changes: The number of rows inserted, updated or deleted, including by triggers and foreign key actions.
+        last_row_id: The rowid of the most recently inserted row. Rely on this value only after an `INSERT`.
+        changed_db: Whether the statement changed the database.
+        size_after: The size of the database after the statement, in bytes.
+        rows_read: An estimate of the number of rows read, or None if raylite has no estimate.
+        rows_written: An estimate of the number of rows written, or None if raylite has no estimate.
+        total_attempts: The number of times that the client sent the query. The value is 0 for an in-process read.
     """
 
     served_by: str
@@ -72,7 +88,14 @@ class Meta(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The rows of one statement, each a dict of its columns; of columns of one name the last one counts."""
+    """The rows and metadata that one statement returned.
+
+    Attributes:
+        results: The rows, each as a dict from column name to value. If several columns share a name, the dict holds
+            the value of the last such column. Use `Statement.raw` to get all columns.
+        meta: Metadata about the statement's execution.
+        success: Always true, because a failed statement raises an exception. The field exists to match D1.
+    """
 
     results: list[Row]
     meta: Meta
@@ -105,10 +128,12 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
     Raises `StatementError` for an unknown column, `PartlyApplied` if the statement has written.
     """
     if column is not None and column not in rows.columns:
-        missing = f"there is no column {column!r} in {list(rows.columns)}"
+        missing = f"the result has no column {column!r}; its columns are {list(rows.columns)}"
         if rows.meta.changed_db:
-            raise PartlyApplied(StatementError.__name__, missing, "The statement's writes were committed.")
-        raise StatementError(f"{missing}; the statement has run")
+            raise PartlyApplied(
+                StatementError.__name__, missing, "The statement ran, and its writes remain in effect."
+            )
+        raise StatementError(missing)
     if not rows.rows:
         return None
     found: Row = dict(zip(rows.columns, rows.rows[0], strict=True))
@@ -116,10 +141,7 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
 
 
 class AsyncStatement:
-    """One SQL statement of a session or, without one, of a database; it can be run any number of times.
-
-    `timeout` of its methods: seconds until an error comes instead of an answer, 30 unless given.
-    """
+    """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
     def __init__(self, asker: Asker, text: Text) -> None:
         self._asker, self._text = asker, text
@@ -129,37 +151,31 @@ class AsyncStatement:
 
     @property
     def sql(self) -> str:
-        """Its text."""
+        """The SQL of the statement."""
         return self._text.sql
 
     @property
     def params(self) -> tuple[Value, ...]:
-        """The values bound to it."""
+        """The values that are bound to the statement's parameters."""
         return self._text.params
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
-        """A new statement with these values for its parameters, in order; this one stays as it is.
-
-        None, bool, int, float, str and bytes-like become NULL, INTEGER (True is 1), INTEGER, REAL, TEXT and BLOB; a
-        NaN becomes NULL. Raises `ParameterError` at once for other types, integers past 64 bits and text that SQLite
-        cannot hold, `LimitExceeded` for a value over 64 MiB or more than 32,766 values; a wrong number when it runs.
-        """
+        """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
         return AsyncStatement(self._asker, checked(Mode.RUN, self.sql, values(values_)))
 
     async def all(self, *, timeout: float | None = None) -> Result:
-        """Runs it: all its rows, and what it did."""
+        """Run the statement and return all of its rows, with metadata. See `Statement.all`.
+
+        `run` and `all` are two names for the same method.
+        """
         asked = await self.ask(timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     run = all
-    """The same, the usual name for a statement that is run for what it does."""
+    """Run the statement and return its result. This is another name for `all`, usual for writes."""
 
     async def run_many(self, rows: Iterable[Sequence[Bindable]], *, timeout: float | None = None) -> Result:
-        """Runs it with each of these rows of values, in one transaction: all of them or, on any error, none.
-
-        One result, with the changes of all; rows that it returns are dropped. Much faster than a `batch` of as many
-        statements. Raises as `bind`, `ParameterError` for no rows, `LimitExceeded` for more than 100,000.
-        """
+        """Run the statement once for each row of values, atomically. See `Statement.run_many`."""
         asked = await self._asker.ask(Mode.MANY, (with_rows(self.sql, rows),), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
@@ -168,45 +184,49 @@ class AsyncStatement:
     @overload
     async def first(self, column: str, *, timeout: float | None = None) -> Value: ...
     async def first(self, column: str | None = None, *, timeout: float | None = None) -> Row | Value:
-        """Runs it: its first row as a dict, or one column of that; None without rows.
-
-        Raises `StatementError` for a column that the result does not have; the statement has run then.
-        """
+        """Run the statement and return its first row, or one value from that row. See `Statement.first`."""
         return first_of((await self.ask(timeout)).answer.results[0], column)
 
     async def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
-        """Runs it: each row a list, columns of one name and all; in front the columns' names if they are wanted."""
+        """Run the statement and return each row as a list. See `Statement.raw`."""
         return as_lists((await self.ask(timeout)).answer.results[0], column_names=column_names)
 
     def text_for(self, database_id: str) -> Text:
-        """What travels; raises `ParameterError` if it was prepared for another database."""
+        """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
         if database_id != self._asker.database_id:
-            raise ParameterError(f"{self!r} was prepared for another database")
+            raise ParameterError(
+                f"the statement {self.sql[:60]!r} was prepared for another database",
+                "Prepare it on the database that runs the batch.",
+            )
         return self._text
 
     def read(self, seconds: float) -> Asked | None:
-        """Its answer if this thread, which has no event loop, gets it by itself within `seconds`; else None: `ask`."""
+        """Internal: try to run a read within `seconds` on the calling thread. Return None if `ask` is needed."""
         return self._asker.read(Mode.RUN, (self._text,), seconds)
 
     async def ask(self, seconds: float | None) -> Asked:
-        """Its answer, as `Asker.ask`."""
+        """Internal: run the statement and return the raw response."""
         return await self._asker.ask(Mode.RUN, (self._text,), seconds)
 
 
 class AsyncPast:
-    """A database as it was at one entry, which `bookmark` names: statements and batches that only read."""
+    """The asyncio version of `Past`: a read-only view of a database at an earlier point in its history.
+
+    Attributes:
+        bookmark: The bookmark of the state that the view shows.
+    """
 
     def __init__(self, asker: PrimaryAsker, bookmark: str) -> None:
         self._asker, self.bookmark = asker, bookmark
 
     def prepare(self, sql: str) -> AsyncStatement:
-        """A statement that sees that state, whenever it runs; raises `NotAllowed` when it runs if it would write."""
+        """Create a statement that reads the past state. See `Past.prepare`."""
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
     ) -> list[Result]:
-        """Runs the statements in order. One result each."""
+        """Run several read-only statements on the past state. See `Past.batch`."""
         return await batch_of(self._asker, statements, timeout)
 
 
@@ -220,7 +240,7 @@ async def batch_of(asker: Asker, statements: Iterable[AsyncStatement], seconds: 
 def counted(texts: Sequence[Text]) -> tuple[Text, ...]:
     """The texts of a batch; raises `ParameterError` for none, `LimitExceeded` for too many."""
     if not texts:
-        raise ParameterError("the batch holds no statement")
+        raise ParameterError("the batch contains no statements")
     if len(texts) > limits.BATCH_STATEMENTS:
         raise LimitExceeded("the batch", len(texts), limits.BATCH_STATEMENTS, "statements")
     return tuple(texts)
@@ -396,8 +416,9 @@ class SessionAsker:
                 case NotAllowed() as left:
                     raise left from None
                 case _:
-                    reason = "nobody says yet what came of an earlier write"
-                    raise Unreachable(self.router.name, reason) from error
+                    reason = "this query was not run, because the outcome of the session's earlier write is unknown"
+                    advice = "Try this query again in the same session when the primary responds."
+                    raise Unreachable(self.router.name, reason, advice) from error
 
     def lose(self, query: Query) -> None:
         """Nobody can say whether this one took effect."""
@@ -460,7 +481,11 @@ class Turn:
         """Waits so long at most until it is the caller's; returns what is left of that. Raises `Unreachable`."""
         deadline = boottime() + seconds
         if len(self._waiting) >= limits.WAITING_QUERIES:
-            raise Overloaded("this session's queries", limits.WAITING_QUERIES)
+            raise Overloaded(
+                f"the session's queue is full ({limits.WAITING_QUERIES:,} queries are waiting)",
+                limits.WAITING_QUERIES,
+                "Wait for earlier queries to finish, or spread the queries over several sessions.",
+            )
         self._loop = asyncio.get_running_loop()
         mine = self._loop.create_future()
         self._waiting.append(mine)
@@ -474,7 +499,11 @@ class Turn:
             else:
                 self._waiting.remove(mine)
             if isinstance(error, TimeoutError):
-                raise Unreachable(self._name, "an earlier query of this session is under way") from None
+                raise Unreachable(
+                    self._name,
+                    "the query timed out waiting for an earlier query in the same session",
+                    "Try again, or use a separate session for each concurrent query.",
+                ) from None
             raise
         return max(0.0, deadline - boottime())
 
@@ -509,7 +538,7 @@ def values(given: Sequence[Bindable]) -> tuple[Value, ...]:
 def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
     """The statement, or script, if the engine would take it; else raises the same error as the engine."""
     if not isinstance(sql, str):
-        raise ParameterError(f"SQL is text, not a {type(sql).__name__}")
+        raise ParameterError(f"the SQL must be a str, not {_type_name(sql)}")
     statement = Statement(sql, params)
     check(Query("", mode, (statement,), "", 0.0))
     return statement
@@ -527,8 +556,7 @@ def with_rows(sql: str, rows: Iterable[object]) -> Statement:
     text, given = checked(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
     for number, row in enumerate(rows, 1):
         if not (row.__class__ is tuple or _is_row(row)):
-            kind = type(row).__name__
-            raise ParameterError(f"row {number}: a row is a sequence of values, not a {kind}")
+            raise ParameterError(f"row {number}: expected a sequence of values, not {_type_name(row)}")
         given.append(tuple(cast("Sequence[Value]", row)))
     if not _PLAIN.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
@@ -546,9 +574,11 @@ def seconds_of(timeout: object, default: float) -> float:
     if timeout is None:
         return default
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout > 0:
-        raise ParameterError(f"a timeout is a number of seconds above 0, not {timeout!r}")
+        raise ParameterError(f"the timeout must be a positive number of seconds, not {timeout!r}")
     if timeout > limits.LONGEST_QUERY_SECONDS:
-        raise LimitExceeded("the timeout", timeout, limits.LONGEST_QUERY_SECONDS, "seconds")
+        raise LimitExceeded(
+            "the timeout", timeout, limits.LONGEST_QUERY_SECONDS, "seconds", "Use a shorter timeout."
+        )
     return float(timeout)
 
 
@@ -565,7 +595,13 @@ def _value(position: int, value: Bindable) -> Value:
         case bytes() | bytearray() | memoryview():
             return bytes(value)
         case _:
-            kind = type(value).__name__
             raise ParameterError(
-                f"parameter {position}: a {kind} is none of None, bool, int, float, str and bytes"
+                f"parameter {position}: unsupported type {_type_name(value)}; "
+                "expected None, bool, int, float, str or bytes"
             )
+
+
+def _type_name(value: object) -> str:
+    """Return the name of the value's type, with its module unless the type is built in."""
+    kind = type(value)
+    return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")

@@ -57,9 +57,10 @@ class _Waiting:
 
 
 class Statement(_Waiting):
-    """One SQL statement of a session or, without one, of a database; it can be run any number of times.
+    """An immutable SQL statement with its bound values, created by `prepare`. A statement can run any number of times.
 
-    `timeout` of its methods: seconds until an error comes instead of an answer, 30 unless given.
+    The statement runs in the database, session, transaction or past state that prepared it. SQLite interrupts a
+    statement after 30 seconds of execution, even if the `timeout` argument is larger.
     """
 
     def __init__(self, inner: AsyncStatement, seconds: float) -> None:
@@ -71,42 +72,107 @@ class Statement(_Waiting):
 
     @property
     def inner(self) -> AsyncStatement:
-        """The same statement for callers who await it."""
+        """Internal: the `AsyncStatement` that this statement wraps."""
         return self._inner
 
     @property
     def sql(self) -> str:
-        """Its text."""
+        """The SQL of the statement."""
         return self._inner.sql
 
     @property
     def params(self) -> tuple[Value, ...]:
-        """The values bound to it."""
+        """The values that are bound to the statement's parameters."""
         return self._inner.params
 
     def bind(self, *values: Bindable) -> Statement:
-        """A new statement with these values for its parameters, in order; this one stays as it is.
+        """Return a copy of the statement with values bound to its parameters.
 
-        None, bool, int, float, str and bytes-like become NULL, INTEGER (True is 1), INTEGER, REAL, TEXT and BLOB; a
-        NaN becomes NULL. Raises `ParameterError` at once for other types, integers past 64 bits and text that SQLite
-        cannot hold, `LimitExceeded` for a value over 64 MiB or more than 32,766 values; a wrong number when it runs.
+        The number of values is checked when the statement runs.
+
+        Args:
+            *values: One value for each parameter, in order. Each value is None, a bool, int, float or str, or a
+                bytes-like object. A bool is stored as 0 or 1, and NaN is stored as NULL.
+
+        Raises:
+            ParameterError: A value has an unsupported type, an integer does not fit in 64 bits, or a string contains
+                a NUL character or a lone surrogate.
+            LimitExceeded: A value is larger than 64 MiB, or there are more than 32,766 values.
+
+        Example:
+            ```python
+            insert = db.prepare("INSERT INTO orders (customer, qty) VALUES (?, ?)")
+            insert.bind("linus", 2).run()
+            insert.bind("margaret", 7).run()
+            ```
         """
         return Statement(self._inner.bind(*values), self._seconds)
 
     def all(self, *, timeout: float | None = None) -> Result:
-        """Runs it: all its rows, and what it did."""
+        """Run the statement and return all of its rows, with metadata.
+
+        Outside a transaction, a write is committed before the call returns.
+
+        Args:
+            timeout: The time limit for the call, in seconds, including waits and retries. The default is 30.
+
+        Raises:
+            StatementError: SQLite rejected the statement. A constraint violation raises the subclass
+                `ConstraintError`.
+            ParameterError: The number of bound values does not match the number of parameters.
+            NotAllowed: raylite does not permit the statement, or the SQL contains several statements.
+            LimitExceeded: The statement ran for too long, or its result is too large.
+            Unavailable: The statement could not run. Nothing was applied, so a retry is safe.
+            OutcomeUnknown: A write may or may not have been committed.
+            PartlyApplied: An `OR FAIL` statement failed after it had written some rows, which were committed.
+            OutcomeNotKept: A write was committed, but the rows that it returned were lost.
+
+        Example:
+            ```python
+            result = db.prepare("SELECT customer, qty FROM orders WHERE qty > ?").bind(4).all()
+            assert result.results == [{"customer": "grace", "qty": 5}]
+            print(result.meta.served_by_region)
+            ```
+        """
         asked = self._ask(timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     def run(self, *, timeout: float | None = None) -> Result:
-        """Runs it: the same as `all`, the usual name for a statement that is run for what it does."""
+        """Run the statement and return its result. This method is the same as `all`, and is the usual name for writes.
+
+        See `Statement.all` for the arguments and errors.
+
+        Example:
+            ```python
+            result = db.prepare("UPDATE orders SET qty = qty + 1").run()
+            assert result.meta.changes == 2
+            ```
+        """
         return self.all(timeout=timeout)
 
     def run_many(self, rows: Iterable[Sequence[Bindable]], *, timeout: float | None = None) -> Result:
-        """Runs it with each of these rows of values, in one transaction: all of them or, on any error, none.
+        """Run the statement once for each row of values, atomically. If any row fails, no row is applied.
 
-        One result, with the changes of all; rows that it returns are dropped. Much faster than a `batch` of as many
-        statements. Raises as `bind`, `ParameterError` for no rows, `LimitExceeded` for more than 100,000.
+        For bulk writes, this method is much faster than a batch with one statement for each row.
+
+        Args:
+            rows: The rows. Each row is a sequence of the values that `bind` accepts.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            A single result whose `meta.changes` is the total for all rows. The output of `RETURNING` is discarded.
+
+        Raises:
+            ParameterError: `rows` is empty, or contains an invalid row or value.
+            LimitExceeded: There are more than 100,000 rows.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            insert = db.prepare("INSERT INTO orders (customer, qty) VALUES (?, ?)")
+            result = insert.run_many([("linus", 2), ("margaret", 7)])
+            assert result.meta.changes == 2
+            ```
         """
         given = [*rows]  # on this thread: a generator may ask raylite itself
         return self._wait(lambda seconds: self._inner.run_many(given, timeout=seconds), timeout)
@@ -116,14 +182,48 @@ class Statement(_Waiting):
     @overload
     def first(self, column: str, *, timeout: float | None = None) -> Value: ...
     def first(self, column: str | None = None, *, timeout: float | None = None) -> Row | Value:
-        """Runs it: its first row as a dict, or one column of that; None without rows.
+        """Run the statement and return its first row, or one value from that row.
 
-        Raises `StatementError` for a column that the result does not have; the statement has run then.
+        raylite does not add a `LIMIT` clause, so SQLite still computes the whole result.
+
+        Args:
+            column: The name of the column to return. By default, the whole row is returned.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            The row as a dict, or the value of `column`. None if the result has no rows.
+
+        Raises:
+            StatementError: The result has no column named `column`, and the statement changed nothing.
+            PartlyApplied: The result has no column named `column`, but the statement's writes remain in effect.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            find = db.prepare("SELECT customer, qty FROM orders WHERE id = ?")
+            assert find.bind(1).first() == {"customer": "ada", "qty": 3}
+            assert find.bind(1).first("qty") == 3
+            assert find.bind(99).first() is None
+            ```
         """
         return first_of(self._ask(timeout).answer.results[0], column)
 
     def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
-        """Runs it: each row a list, columns of one name and all; in front the columns' names if they are wanted."""
+        """Run the statement and return each row as a list. Unlike `all`, `raw` keeps columns that share a name.
+
+        Args:
+            column_names: Whether to put a list of the column names before the first row.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Raises:
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            rows = db.prepare("SELECT customer, qty FROM orders ORDER BY id").raw(column_names=True)
+            assert rows == [["customer", "qty"], ["ada", 3], ["grace", 5]]
+            ```
+        """
         return as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
 
     def _ask(self, timeout: float | None) -> Asked:
@@ -136,11 +236,12 @@ class Statement(_Waiting):
 
 
 class Session(_Waiting):
-    """Queries in order, on the nearest copy: each sees all that the ones before it saw and wrote.
+    """A sequence of queries with sequential consistency, created by `Database.with_session`.
 
-    One is under way at a time; others wait for it, in the order in which they were called, also from several threads.
-    That is sequential consistency: the session reads its own writes and never goes back in time, whichever copy
-    answers.
+    Reads run on the nearest replica, and writes run on the primary. Each query sees everything that the session has
+    read or written before, but a read can miss recent writes of other clients.
+
+    Threads may share a session. The session runs one query at a time, in the order of the calls.
     """
 
     def __init__(self, inner: AsyncSession, seconds: float) -> None:
@@ -149,30 +250,55 @@ class Session(_Waiting):
 
     @property
     def bookmark(self) -> str:
-        """The newest entry that this session has seen, to carry on elsewhere with `with_session`; "" before any."""
+        """The bookmark of the newest state that the session has seen, or `""` if the session has seen no state yet.
+
+        Pass the bookmark to `Database.with_session` to continue the session in another process or region.
+        """
         return self._inner.bookmark
 
     def get_bookmark(self) -> str | None:
-        """`bookmark`, but None before any."""
+        """Return the session's bookmark, or None if the session has no bookmark yet, as D1's `getBookmark` does."""
         return self._inner.get_bookmark()
 
     def prepare(self, sql: str) -> Statement:
-        """A statement of this session; the nearest copy compiles and runs it, and writes reach the primary."""
+        """Create a statement that runs in this session.
+
+        See `Database.prepare` for the arguments and errors.
+        """
         return Statement(self._inner.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
-        """Runs the statements in one transaction, in order: all of them or, on any error, none. One result each."""
+        """Run several statements atomically in this session, and return one result for each statement.
+
+        See `Database.batch` for the arguments and errors.
+        """
         inner = [one.inner for one in statements]
         return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
 
     def transaction(self) -> Transaction:
-        """A transaction that sees all that the session has seen, as the session then does: `with` it."""
+        """Create a transaction on the primary. After the commit, the session's queries see the transaction's writes.
+
+        See `Transaction` for the rules and limits.
+        """
         return Transaction(self._inner.transaction(), self._seconds)
 
     def see(self, bookmark: str) -> None:
-        """What follows sees this entry as well or, for "first-primary", all that was acknowledged before.
+        """Make the session's later queries see a state that is at least as new as a bookmark.
 
-        Raises `BookmarkError` for one of another database.
+        Args:
+            bookmark: A bookmark of this database. The value `"first-primary"` instead sends the next query to the
+                primary, so that the session sees every acknowledged write.
+
+        Raises:
+            BookmarkError: The bookmark is malformed, or belongs to a different database from the session's bookmark.
+
+        Example:
+            ```python
+            writer, reader = db.with_session(), db.with_session()
+            writer.prepare("DELETE FROM orders").run()
+            reader.see(writer.bookmark)
+            assert reader.prepare("SELECT * FROM orders").first() is None
+            ```
         """
         self._inner.see(bookmark)
 
@@ -185,7 +311,7 @@ class Session(_Waiting):
         together: bool | None = None,
         after: str = "",
     ) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came.
+        """Internal: run statements in this session and return the raw response.
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
@@ -199,11 +325,16 @@ class Session(_Waiting):
 
 
 class Transaction(_Waiting):
-    """Statements that see one another's changes, and take effect together at the end of the `with`, or never.
+    """An interactive, serializable transaction, created by `Database.transaction` or `Session.transaction`.
 
-    An exception inside takes all back. So does `TransactionLost`, which any statement may raise: the primary has
-    changed, or this one was open for more than a minute, or idle for ten seconds. Then run it again, or have
-    `run_transaction` do so. Only the end may raise `OutcomeUnknown`.
+    As a context manager, the transaction commits at the end of the block, or rolls back if the block raises an
+    exception. The transaction starts on the primary with its first statement, even if that statement is a read. Other
+    writes to the database wait until the transaction finishes.
+
+    After an SQL error, such as a constraint violation, only the failed statement is rolled back, unless the statement
+    uses `OR ROLLBACK`. raylite rolls back the whole transaction after a failover, after 60 seconds in total, or after
+    10 idle seconds. The next statement or the commit then raises `TransactionLost`, and `Database.run_transaction`
+    retries in that case. Only the commit can raise `OutcomeUnknown`.
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
@@ -230,24 +361,41 @@ class Transaction(_Waiting):
             self.rollback()
 
     def prepare(self, sql: str) -> Statement:
-        """A statement of this transaction. SAVEPOINT, RELEASE and ROLLBACK TO are statements here, too."""
+        """Create a statement that runs in this transaction. `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` are allowed.
+
+        See `Database.prepare` for the arguments and errors.
+        """
         return Statement(self._inner.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
-        """Runs the statements in order: all of them or, on any error, none, and the transaction goes on."""
+        """Run several statements atomically in this transaction, and return one result for each statement.
+
+        After an SQL error, the batch is rolled back and the transaction stays open. See `Database.batch` for the
+        arguments and errors.
+        """
         inner = [one.inner for one in statements]
         return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
 
     def answer(self, texts: Sequence[Text], *, mode: Mode, timeout: float | None = None) -> Answer:
-        """Runs one text, or several in a batch: columns and rows as they came."""
+        """Internal: run statements in this transaction and return the raw response."""
         return self._wait(lambda seconds: self._inner.answer(texts, mode=mode, timeout=seconds), timeout)
 
     def commit(self, *, timeout: float | None = None) -> None:
-        """Makes it take effect: it is durable, and others see it. Nothing can follow in it."""
+        """Commit the transaction. The transaction cannot be used afterwards, even if the commit fails.
+
+        Args:
+            timeout: The time limit for the commit, in seconds. The default is 30.
+
+        Raises:
+            TransactionLost: The transaction was rolled back, and none of its writes were applied.
+            ConstraintError: The transaction violated a deferred foreign key and was rolled back.
+            OutcomeUnknown: The transaction may or may not have been committed.
+            ParameterError: `commit` or `rollback` was already called.
+        """
         self._wait(lambda seconds: self._inner.commit(timeout=seconds), timeout)
 
     def rollback(self) -> None:
-        """Ends it: nothing of it took effect."""
+        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
         if background.is_here:  # a finalizer's, which may run in the middle of anything
             background.loop.call_soon(self._inner.leave)
         else:
@@ -255,7 +403,11 @@ class Transaction(_Waiting):
 
 
 class Past(_Waiting):
-    """A database as it was at one entry, which `bookmark` names: statements and batches that only read."""
+    """A read-only view of a database at an earlier point in its history, created by `Database.at`.
+
+    Attributes:
+        bookmark: The bookmark of the state that the view shows.
+    """
 
     def __init__(self, inner: AsyncPast, seconds: float) -> None:
         super().__init__(seconds)
@@ -263,19 +415,34 @@ class Past(_Waiting):
         self.bookmark = inner.bookmark
 
     def prepare(self, sql: str) -> Statement:
-        """A statement that sees that state, whenever it runs; raises `NotAllowed` when it runs if it would write."""
+        """Create a statement that reads the past state. A statement that writes raises `NotAllowed` when it runs.
+
+        See `Database.prepare` for the arguments and errors.
+        """
         return Statement(self._inner.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
-        """Runs the statements in order. One result each."""
+        """Run several read-only statements on the past state, and return one result for each statement.
+
+        See `Database.batch` for the arguments and errors.
+        """
         inner = [one.inner for one in statements]
         return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
 
 
 class Database(_Waiting):
-    """One database, asked from one region. Without a session every query goes to the primary, in no order.
+    """A handle for one database, created by `raylite.connect`. Threads may share a handle.
 
-    Errors are those of `raylite.Error`: after any but `OutcomeUnknown` and `PartlyApplied` nothing was applied.
+    Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
+    `with_session` to read from replicas. The methods block, so use `AsyncDatabase` on an event loop.
+
+    A failed call raises a subclass of `Error`. After `OutcomeUnknown`, `PartlyApplied` or `OutcomeNotKept`, a write
+    may have taken effect, and the error's `may_have_applied` attribute is true. After any other `Error`, nothing was
+    applied. A write that is interrupted by Ctrl-C may also have taken effect.
+
+    Attributes:
+        name: The database's name.
+        region: The client's region, which determines the nearest replica.
     """
 
     def __init__(self, inner: AsyncDatabase) -> None:
@@ -287,36 +454,140 @@ class Database(_Waiting):
         return repr(self._inner)
 
     def prepare(self, sql: str) -> Statement:
-        """A statement for the primary, compiled when it runs; raises `Invalid` for text that SQLite cannot take."""
+        """Create a statement that runs on the primary.
+
+        This call sends no request, so a syntax error is reported only when the statement runs.
+
+        Args:
+            sql: A single SQL statement, with `?` for each parameter.
+
+        Raises:
+            ParameterError: `sql` is not a string.
+            StatementError: The SQL contains a NUL character or a lone surrogate.
+            LimitExceeded: The SQL is longer than 1,000,000 bytes.
+
+        Example:
+            ```python
+            find = db.prepare("SELECT qty FROM orders WHERE customer = ?")
+            assert find.bind("ada").first("qty") == 3
+            ```
+        """
         return Statement(self._inner.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
-        """Runs the statements on the primary in one transaction: all of them or, on any error, none."""
+        """Run several statements on the primary in one transaction. If any statement fails, no statement is applied.
+
+        Args:
+            statements: The statements to run, in order.
+            timeout: The time limit for the whole batch, in seconds. The default is 30.
+
+        Returns:
+            One result for each statement.
+
+        Raises:
+            ParameterError: The batch is empty, or a statement was prepared for a different database.
+            LimitExceeded: The batch has more than 10,000 statements.
+            OutcomeUnknown: The batch may or may not have been committed.
+            Error: A statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            change = db.prepare("UPDATE orders SET qty = qty + ? WHERE customer = ?")
+            db.batch([change.bind(-1, "ada"), change.bind(1, "grace")])
+            ```
+        """
         inner = [one.inner for one in statements]
         return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
 
     def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
-        """Runs a text of many statements on the primary, each in a transaction of its own. One result each.
+        """Run an SQL script on the primary, committing each statement separately. Stop at the first error.
 
-        It stops at the first error, and what came before stays: then it raises `PartlyApplied`.
+        Args:
+            sql: Statements separated by semicolons. A script cannot have parameters, `BEGIN` or `COMMIT`.
+            timeout: The time limit for the whole script, in seconds. The default is 30.
+
+        Returns:
+            One result for each statement.
+
+        Raises:
+            PartlyApplied: A statement failed after earlier statements had committed writes.
+            OutcomeUnknown: Any number of the statements may have been committed.
+            Error: A statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
+            ```
         """
         return self._wait(lambda seconds: self._inner.exec(sql, timeout=seconds), timeout)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
-        """A new session.
+        """Create a session, which reads from the nearest replica and always sees its own writes.
 
-        constraint: "first-unconstrained" (the nearest copy answers first; so does ""), "first-primary" (for the first
-        query), "always-primary" (each one sees all that anybody was told before), or a bookmark that it must see first,
-        from another session's `bookmark`; raises `BookmarkError` for anything else.
+        Args:
+            constraint: How fresh the session's reads must be. With `"first-unconstrained"` or `""`, the first query
+                can see a slightly stale state. With `"first-primary"`, the first query runs on the primary and sees
+                every acknowledged write. With `"always-primary"`, every query runs on the primary. With a bookmark,
+                the session sees a state that is at least as new as the bookmark.
+
+        Raises:
+            BookmarkError: `constraint` is neither one of these names nor a well-formed bookmark.
+
+        Example:
+            ```python
+            session = db.with_session()
+            session.prepare("INSERT INTO orders (customer, qty) VALUES ('linus', 2)").run()
+
+            # Any process can continue from the bookmark and see the write.
+            other = raylite.connect("shop").with_session(session.bookmark)
+            assert other.prepare("SELECT count(*) AS n FROM orders").first("n") == 3
+            ```
         """
         return Session(self._inner.with_session(constraint), self._seconds)
 
     def transaction(self) -> Transaction:
-        """For `with database.transaction() as tx`: it begins at the primary with its first statement."""
+        """Create an interactive transaction, in which a program can read, decide and write atomically.
+
+        See `Transaction` for the rules and limits.
+
+        Example:
+            ```python
+            with db.transaction() as tx:
+                qty = tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                if qty > 0:
+                    tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
+            ```
+        """
         return Transaction(self._inner.transaction(), self._seconds)
 
     def run_transaction(self, work: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
-        """What the work returns, which is done in a transaction: again in a new one if that was lost, for so long."""
+        """Call a function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
+
+        Any other exception from the function rolls back the transaction and propagates to the caller.
+
+        Args:
+            work: A function that takes the `Transaction`. The function can be called several times, so it should
+                have no side effects outside the database.
+            timeout: The number of seconds after which no further attempt starts. The default is 30.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            TransactionLost: Every attempt within `timeout` was rolled back.
+            OutcomeUnknown: The last attempt may or may not have been committed.
+
+        Example:
+            ```python
+            def take_all(tx):
+                qty = tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                tx.prepare("UPDATE orders SET qty = 0 WHERE id = 1").run()
+                return qty
+
+
+            assert db.run_transaction(take_all) == 3
+            ```
+        """
         until = boottime() + seconds_of(timeout, self._seconds)
         while True:
             try:
@@ -328,40 +599,119 @@ class Database(_Waiting):
             machine.here.sleep(limits.RETRY_SECONDS * machine.here.random())
 
     def at(self, moment: Moment, *, anywhere: bool = False) -> Past:
-        """The database as it was: at a bookmark, or at the newest entry that is not later than a time.
+        """Return a read-only view of the database at an earlier bookmark or time. Time travel needs cold storage.
 
-        anywhere: ask the nearest copy, whose node builds that state once from cold storage, instead of the primary.
-        Raises `BookmarkError` or `ParameterError` if cold storage keeps no such state, `Unreachable` if it is away.
-        A time without a zone is UTC. A time in the future raises `ParameterError`.
+        A bookmark is not checked until the first query on the view. That query raises `BookmarkError` if the bookmark
+        is not in the retained history.
+
+        Args:
+            moment: A bookmark or a time. A time is a `datetime`, an ISO 8601 string or a Unix timestamp in seconds,
+                and selects the last write at or before that time. A time without a time zone is read as UTC.
+            anywhere: Whether to run the view's queries on the nearest replica instead of the primary. The replica's
+                node builds the past state from cold storage and caches it.
+
+        Raises:
+            ParameterError: The time is invalid, in the future, or before the earliest restore point.
+            NotAllowed: The system has no cold storage.
+            Unreachable: The primary or cold storage did not respond.
+
+        Example:
+            ```python
+            before = db.span().newest
+            db.exec("DELETE FROM orders")
+            assert db.at(before).prepare("SELECT count(*) AS n FROM orders").first("n") == 2
+            ```
         """
         work = self._inner.at(moment, anywhere=anywhere)
         inner = background.run(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
         return Past(inner, self._seconds)
 
     def restore(self, moment: Moment) -> Restored:
-        """Makes the database what it was then, as one write: sessions go on, and earlier bookmarks stay what they were.
+        """Restore the database to its state at an earlier bookmark or time.
 
-        Raises what `at` and what a write raise, `OutcomeUnknown` too. Restoring its `undo` takes it back.
+        The restore is committed as one new write. Existing sessions and bookmarks therefore stay valid, and the
+        restore can be undone.
+
+        Args:
+            moment: A bookmark or a time, as for `Database.at`.
+
+        Returns:
+            The bookmark of the restored database, and the bookmark that undoes the restore.
+
+        Raises:
+            BookmarkError: The bookmark is not in the retained history.
+            OutcomeUnknown: The restore may or may not have been committed.
+            Error: The past state could not be read. See `Database.at`.
+
+        Example:
+            ```python
+            before = db.span().newest
+            db.exec("DROP TABLE orders")
+            restored = db.restore(before)
+            print("To undo the restore, restore to", restored.undo)
+            ```
         """
         return background.run(
             self._inner.restore(moment), limits.LONGEST_QUERY_SECONDS + limits.START_SECONDS
         )
 
     def fork(self, name: str, moment: Moment | None = None) -> Database:
-        """A new database that begins as this one was then, or is now; from there on they have nothing in common.
+        """Create an independent copy of the database, from its current state or from an earlier state.
 
-        Cold storage is not copied; the fork answers once its primary's file was built from there. Raises what `at`
-        does, `DatabaseExists`, `InvalidName`, and `Unreachable` if nobody can say whether it was made.
+        Forking needs cold storage. The fork shares the existing objects in cold storage instead of copying them. The
+        fork's first query may have to wait while its primary builds the database file.
+
+        Args:
+            name: The name of the new database.
+            moment: A bookmark or a time, as for `Database.at`. The default is the current state.
+
+        Returns:
+            A handle for the new database. The handle's region is the region of this database's primary.
+
+        Raises:
+            DatabaseExists: A database named `name` already exists.
+            InvalidName: `name` is not a valid database name.
+            BookmarkError: The bookmark is not in the retained history.
+            OutcomeUnknown: The fork may or may not have been created.
+            Error: The past state could not be read. See `Database.at`.
+
+        Example:
+            ```python
+            staging = db.fork("shop-staging")
+            staging.exec("DELETE FROM orders")
+            assert db.prepare("SELECT count(*) AS n FROM orders").first("n") == 2
+            ```
         """
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         return Database(background.run(self._inner.fork(name, moment), seconds))
 
     def verify(self) -> Verified:
-        """Compares the database, whole, with what cold storage alone gives of it; raises `Unreachable`."""
+        """Rebuild the database from cold storage in a temporary file, and compare that file with the live database.
+
+        Returns:
+            A report whose `problems` field is empty if both copies are intact and identical.
+
+        Raises:
+            NotAllowed: The system has no cold storage.
+            Unreachable: The primary or cold storage did not respond.
+            Corrupt: The primary's own database file is corrupt.
+
+        Example:
+            ```python
+            assert not db.verify().problems
+            ```
+        """
         return background.run(self._inner.verify(), limits.LONGEST_QUERY_SECONDS + limits.START_SECONDS)
 
     def span(self) -> TimeSpan:
-        """How far back `at` goes."""
+        """Return the earliest and latest points that are available to `at`, `restore` and `fork`.
+
+        The primary first uploads all committed writes to cold storage, so the latest point is the current state.
+
+        Raises:
+            NotAllowed: The system has no cold storage.
+            Unreachable: The primary or cold storage did not respond.
+        """
         return background.run(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
 
     def export(
@@ -375,14 +725,35 @@ class Database(_Waiting):
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Exported:
-        """Writes one state of the database, with all that was acknowledged before, into a file.
+        """Export the database as an SQL dump or a SQLite file.
 
-        kind: "sql", or "sqlite" for a SQLite database; by the file's name unless given. tables (only these, all if
-        empty), schema, data: what SQL has. The file replaces what was there, once it is whole. Raises `StorageFull`
-        if a copy's node or this one has no room for the database; timeout: seconds, an hour unless given.
+        The export is a consistent snapshot that includes every write acknowledged before the call.
 
-        Pipes and symbolic links are written through. A name that implies another format, such as x.csv or x.sql.gz,
-        raises `ParameterError`.
+        Args:
+            path: The output file. An existing file is replaced only when the export is complete. If the path is a
+                pipe or a symbolic link, the export is written to the pipe or to the link's target.
+            kind: `"sql"` or `"sqlite"`. The default is `"sqlite"` if the file name ends in `.db`, `.db3`, `.s3db`,
+                `.sl3`, `.sqlite` or `.sqlite3`, and `"sql"` otherwise.
+            tables: The tables to include in an SQL dump. The default is all tables.
+            schema: Whether an SQL dump includes the `CREATE` statements.
+            data: Whether an SQL dump includes the rows.
+            progress: A function that is called periodically with a `Step`, from any thread. It must not block.
+            timeout: The time limit for the export, in seconds. The default is 3,600.
+
+        Returns:
+            The path, size and bookmark of the exported file.
+
+        Raises:
+            ParameterError: The file name implies an unsupported format, such as `.csv` or `.gz`; a table does not
+                exist; or `tables`, `schema` or `data` was set for a SQLite file.
+            NotAllowed: An SQL dump would include a virtual table.
+            StorageFull: This machine or the serving node has no space for a copy of the database.
+
+        Example:
+            ```python
+            db.export("shop.db")
+            db.export("orders.sql", tables=["orders"], schema=False)
+            ```
         """
         seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
         work = self._inner.export(
@@ -393,19 +764,43 @@ class Database(_Waiting):
     def import_file(
         self, path: str | os.PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
     ) -> ImportedFile:
-        """Applies a file in one transaction: all of it or, on any error, nothing.
+        """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
 
-        A SQLite database, which its first bytes tell, is taken as it is, into a database without tables; it must be
-        UTF-8. Of SQL: foreign keys are checked at its end, BEGIN and COMMIT do nothing, ROLLBACK and savepoints are
-        refused, and an error tells its line. Other queries of the primary wait meanwhile. Raises `OutcomeUnknown` if
-        nobody can say whether it was applied; timeout: seconds, an hour unless given.
+        Other writes wait while the primary applies the file. In an SQL dump, foreign keys are checked at the end,
+        `BEGIN` and `COMMIT` do not start separate transactions, and `ROLLBACK` and savepoints are not allowed. A
+        SQLite file must be encoded in UTF-8, and can be imported only into a database that has no tables.
 
-        A pipe is first read to its end, into a temporary file.
+        Args:
+            path: The input file, whose format is detected from its first bytes. A pipe is first copied to a temporary
+                file.
+            progress: A function that is called periodically with a `Step`, from any thread. It must not block.
+            timeout: The time limit for the import, in seconds. The default is 3,600.
+
+        Returns:
+            The bookmark after the import, and the numbers of statements and changed rows.
+
+        Raises:
+            StatementError: A statement failed. The message gives the line number.
+            ParameterError: The file cannot be read, or is a corrupt SQLite file.
+            NotAllowed: A statement is not allowed, or a SQLite file was given for a database that has tables.
+            OutcomeUnknown: The import may or may not have been committed.
+
+        Example:
+            ```python
+            db.export("shop.sql")
+            copy = raylite.connect("shop-copy", create=True)
+            copy.import_file("shop.sql")
+            ```
         """
         seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
         work = self._inner.import_file(path, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def info(self) -> DatabaseInfo:
-        """Where the database is, and how its actors are."""
+        """Return the database's id, its regions and the status of its actors, without waking a hibernating database.
+
+        Raises:
+            DatabaseNotFound: The database was deleted.
+            Unreachable: The registry did not respond.
+        """
         return background.run(self._inner.info(), limits.START_SECONDS)

@@ -34,7 +34,7 @@ from raylite.router.dbapi.cursor import (
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
-"""For `autocommit`: `isolation_level` says when a transaction begins."""
+"""The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
 _WORD: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"
 _WORDS: Final = re.compile(rf"{GAP}(?:{_WORD})?" + 3 * rf"(?:{GAP}{_WORD})?")
 _NOTHING: Final = re.compile(GAP)
@@ -49,7 +49,7 @@ _SAVEPOINT: Final = re.compile(
 )
 """Its name is the group."""
 _LEAST_SECONDS: Final = 1.0
-_FAILED: Final = "the last commit did not succeed: call rollback() before you go on. Nothing more was run"
+_FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 _THERE: Final = frozenset(("regexp", "percentile", "uuid4"))
 """Functions that programs bring along, for many builds of SQLite have none of that name."""
 _CHANGES: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
@@ -76,9 +76,25 @@ _SWITCHES: Final = (
 
 
 class Seen:
-    """What connections have seen together: each of them sees at least that. Safe from any thread.
+    """A bookmark that several connections share, so that each connection sees what the others have read and written.
 
-    unsure: how many of their writes ended in `OutcomeUnknown`: after each all of them ask the primary once.
+    Pass the same `Seen` object to `connect` for each connection to one database. The object is thread-safe.
+
+    Attributes:
+        bookmark: The newest bookmark that any of the connections has seen, or `""`.
+        unsure: The number of writes that raised `OutcomeUnknown`. After each such write, every connection sends its
+            next query to the primary.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        seen = dbapi.Seen()
+        writer = dbapi.connect("shop", seen=seen, autocommit=True)
+        reader = dbapi.connect("shop", seen=seen)
+        writer.execute("DELETE FROM orders")
+        assert reader.execute("SELECT * FROM orders").fetchall() == []
+        ```
     """
 
     def __init__(self) -> None:
@@ -87,26 +103,35 @@ class Seen:
         self.unsure = 0
 
     def note(self, bookmark: str) -> None:
-        """A connection has seen this."""
+        """Internal: record that a connection has seen this bookmark."""
         with self._lock:
             self.bookmark = max(self.bookmark, bookmark)
 
 
 class Connection:
-    """One session of one database; several threads may share it, and each has its own cursors.
+    """A DB-API connection, created by `raylite.dbapi.connect`. Threads may share a connection, but not a cursor.
 
-    A transaction begins with the first INSERT, UPDATE, DELETE or REPLACE and lasts until `commit` or `rollback`, as in
-    `sqlite3`; until then other writes of the database wait. With an `isolation_level` of None each statement is by
-    itself. As a context manager it commits, or rolls back after an exception, and does not close.
-    timeout: seconds for a statement, 1 at least; seen: shared with other connections that shall see what this one does;
-    text_factory: makes what cursors give of a text's UTF-8, unless it is `str`.
+    A connection is a raylite session, so reads outside a transaction run on the nearest replica. As in `sqlite3`, a
+    transaction starts by default at the first `INSERT`, `UPDATE`, `DELETE` or `REPLACE`, and lasts until `commit` or
+    `rollback`. Other writes to the database wait during that time. raylite rolls back a transaction after 60 seconds
+    in total or after 10 idle seconds.
 
-    `_savepoints`: those that are open, if the first of them began the transaction, and so ends it. `_changes`: held
-    while it is settled which transaction there is, and by nobody who waits for a statement: a rollback ends that.
-    `_settings`: texts that each of its transactions begins with, by what they set; that of foreign keys is the first.
-    `_latest`: what was asked last within a transaction. `_commits`: held while one is under way; `_failed`: what became
-    of the last one.
+    As a context manager, the connection commits at the end of the block, or rolls back after an exception. The block
+    does not close the connection. The exception classes of PEP 249 are also available as attributes.
+
+    Attributes:
+        timeout: The time limit for each statement, in seconds, including both waiting and execution.
+        total_changes: The number of rows that the connection has inserted, updated or deleted.
+        text_factory: A function that converts the UTF-8 bytes of each `TEXT` value. The default, `str`, decodes them.
+        is_current: Whether the connection was opened with `consistency="first-primary"`.
     """
+
+    # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
+    # _changes: guards `_transaction`. It is never held while waiting for a statement, so a rollback can interrupt one.
+    # _settings: the PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+    # _latest: identifies the latest request in a transaction.
+    # _commits: held while a commit is in flight.
+    # _failed: the error of the latest commit.
 
     Warning, Error = errors.Warning, errors.Error
     InterfaceError, DatabaseError, DataError = errors.InterfaceError, errors.DatabaseError, errors.DataError
@@ -162,7 +187,12 @@ class Connection:
 
     @property
     def isolation_level(self) -> str | None:
-        """None: each statement takes effect by itself. Of all others there is one: a transaction is alone."""
+        """The `sqlite3` setting that controls implicit transactions when `autocommit` has its default value.
+
+        None commits each statement separately, and assigning None commits the open transaction. The values `""`,
+        `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` are equivalent: the first write starts a serializable
+        transaction.
+        """
         return self._level
 
     @isolation_level.setter
@@ -173,7 +203,11 @@ class Connection:
 
     @property
     def autocommit(self) -> bool | int:
-        """True: each statement takes effect by itself; False: whatever runs first begins a transaction."""
+        """The transaction mode: True, False or `LEGACY_TRANSACTION_CONTROL`, which defers to `isolation_level`.
+
+        True commits each statement separately, and assigning True commits the open transaction. With False, any
+        statement starts a transaction, so even a read blocks other writers until `commit` or `rollback`.
+        """
         return self._autocommit
 
     @autocommit.setter
@@ -184,12 +218,15 @@ class Connection:
 
     @property
     def in_transaction(self) -> bool:
-        """Whether there is something to commit, or to roll back."""
+        """Whether a transaction is open. After a commit violates a constraint, the value is true until `rollback`."""
         return self._transaction is not None or isinstance(self._failed, errors.IntegrityError)
 
     @property
     def row_factory(self) -> RowFactory | None:
-        """Makes what cursors give of a row, of the cursor and a tuple; `sqlite3.Row` is taken for `Row`."""
+        """A function that builds each row from the cursor and a tuple of values, or None to return tuples.
+
+        The setting applies to cursors that are created afterwards. `sqlite3.Row` is accepted and replaced by `Row`.
+        """
         return self._row_factory
 
     @row_factory.setter
@@ -198,30 +235,64 @@ class Connection:
 
     @property
     def bookmark(self) -> str:
-        """The newest entry that this connection has seen, for a session or connection elsewhere; "" before any."""
+        """The bookmark of the newest state that the connection has seen, or `""` if it has seen no state yet.
+
+        Pass the bookmark as `consistency` to `raylite.dbapi.connect` to continue from that state elsewhere.
+        """
         return self._session.bookmark
 
     def cursor(self, factory: Callable[[Connection], Cursor] = Cursor) -> Cursor:
-        """A new cursor; use it from one thread at a time."""
+        """Create a cursor.
+
+        Args:
+            factory: A callable that takes the connection and returns a `Cursor`, such as a subclass of `Cursor`.
+
+        Raises:
+            ProgrammingError: The connection is closed.
+        """
         self.check_open()
         return factory(self)
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Cursor:
-        """A new cursor that has run this statement, as in sqlite3."""
+        """Run one statement on a new cursor and return the cursor. See `Cursor.execute`."""
         return self.cursor().execute(sql, parameters)
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Cursor:
-        """A new cursor that has run this statement with each of these."""
+        """Run a statement once for each set of parameters on a new cursor, and return the cursor.
+
+        See `Cursor.executemany`.
+        """
         return self.cursor().executemany(sql, parameters)
 
     def executescript(self, sql: str) -> Cursor:
-        """A new cursor that has run all statements of this text in one transaction."""
+        """Run an SQL script on a new cursor and return the cursor. See `Cursor.executescript`."""
         return self.cursor().executescript(sql)
 
     def batch(self, work: Iterable[tuple[str, Parameters]]) -> list[Cursor]:
-        """Runs these statements, with their parameters: all or, on any error, none. A cursor for each, with its rows.
+        """Run several statements atomically in one request. This method is an extension to PEP 249.
 
-        An addition to PEP 249: one message for all. Without an open transaction they are one, which takes effect.
+        If a transaction is open or `autocommit` is False, the batch becomes part of the transaction. Otherwise, the
+        batch is committed immediately.
+
+        Args:
+            work: The statements, as `(sql, parameters)` pairs.
+
+        Returns:
+            One cursor for each statement, holding the statement's rows.
+
+        Raises:
+            NotSupportedError: The batch contains `PRAGMA foreign_keys=OFF` while foreign keys are enabled.
+            DatabaseError: A statement failed. See `Cursor.execute`.
+
+        Example:
+            ```python
+            from raylite import dbapi
+
+            connection = dbapi.connect("shop")
+            update = ("UPDATE orders SET qty = ? WHERE customer = ?", (4, "ada"))
+            _, total = connection.batch([update, ("SELECT sum(qty) FROM orders", ())])
+            assert total.fetchone() == (9,)
+            ```
         """
         with errors.translating():
             texts = [checked(Mode.RUN, sql, bound(sql, parameters)) for sql, parameters in work]
@@ -230,30 +301,37 @@ class Connection:
         ]
 
     def run_batch(self, texts: Sequence[Text]) -> list[Rows]:
-        """Run statements atomically and return the rows of each. Deprecated: use `batch`.
+        """Run statements atomically and return the rows of each statement. Deprecated: use `batch`.
 
-        Outside a transaction the statements are committed at once.
+        Args:
+            texts: The statements, as `raylite.policies.query.Statement` objects.
         """
         warnings.warn("Connection.run_batch() is deprecated; use batch()", DeprecationWarning, stacklevel=2)
         return self._run_batch(list(texts))
 
     def commit(self) -> None:
-        """Makes the open transaction take effect, if there is one and `autocommit` is not True.
+        """Commit the open transaction. Do nothing if no transaction is open or `autocommit` is True.
 
-        After one that failed it fails again, until something else is run, or all is rolled back.
+        After a failed commit, `commit` keeps failing until you call `rollback` or run another statement. After an
+        `IntegrityError`, you must call `rollback` before you run another statement.
+
+        Raises:
+            IntegrityError: The transaction violated a deferred foreign key and was rolled back.
+            OutcomeUnknown: The transaction may or may not have been committed.
+            OperationalError: raylite had rolled back the transaction, or the previous commit failed.
         """
         self.check_open()
         if self._autocommit is not True:
             self._commit_unless_failed()
 
     def rollback(self) -> None:
-        """Ends the open transaction, if there is one and `autocommit` is not True: nothing of it took effect."""
+        """Roll back the open transaction. Do nothing if no transaction is open or `autocommit` is True."""
         self.check_open()
         if self._autocommit is not True or self._failed is not None:
             self._end(Transaction.rollback)
 
     def close(self) -> None:
-        """Close the connection. Closing again does nothing.
+        """Close the connection. Do nothing if the connection is already closed.
 
         Uncommitted writes are rolled back, with an `UncommittedWritesWarning`.
         """
@@ -265,14 +343,26 @@ class Connection:
             self._uncommitted.warn()
 
     def create_function(self, name: str, narg: int, func: object, *, deterministic: bool = False) -> None:
-        """Does nothing for what SQLite lacks and the database has; raises `NotSupportedError` for all others."""
+        """Reject a user-defined SQL function, because SQL runs in another process.
+
+        The names `regexp`, `percentile` and `uuid4` are accepted, and raylite's built-in function is used instead.
+
+        Args:
+            name: The name of the SQL function.
+            narg: Ignored.
+            func: Ignored.
+            deterministic: Ignored.
+
+        Raises:
+            NotSupportedError: `name` is not one of the accepted names.
+        """
         if name.lower() not in _THERE:
             self._refuse()
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        """Raises `NotSupportedError`: SQL runs in other processes."""
+        """Raise `NotSupportedError`, because this `sqlite3` method needs SQLite to run in the calling process."""
         raise errors.NotSupportedError(
-            "the database is in another process, where functions of this one cannot run. Nothing was changed"
+            "this sqlite3 method is not supported, because raylite runs SQLite outside the client. Nothing was changed"
         )
 
     create_aggregate = create_function
@@ -283,7 +373,7 @@ class Connection:
     # For cursors
 
     def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool]:
-        """What one statement did, and whether it was one that writes."""
+        """Internal: run one statement. Return its result and whether the statement is a write."""
         self.check_open()
         with errors.translating():
             text = checked(Mode.RUN, sql, bound(sql, parameters))
@@ -297,10 +387,9 @@ class Connection:
         return answer.results[0], answer.wrote
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
-        """How many rows a statement changed with all these rows of values. Nothing is sent for none.
+        """Internal: run a statement once for each row of values, and return the number of changed rows.
 
-        On an error nothing of it stays, but in a transaction that was open before: there what came before the last
-        100,000 rows does, until that ends.
+        See `Cursor.executemany` for what remains after an error.
         """
         self.check_open()
         if first_word(sql) == "SELECT":
@@ -323,13 +412,12 @@ class Connection:
         return sum(one.own_changes for one in done)
 
     def run_script(self, sql: object) -> None:
-        """Runs the statements of a text in one transaction, after a commit; or as its own BEGIN and COMMIT say.
-
-        PRAGMAs at its beginning come before that. With `autocommit` of False it belongs to the open transaction.
-        """
+        """Internal: run a script as `Cursor.executescript` describes. Leading PRAGMAs run before the transaction."""
         self.check_open()
         if not isinstance(sql, str):
-            raise errors.ProgrammingError(f"a script is text, not a {type(sql).__name__}. Nothing was run")
+            raise errors.ProgrammingError(
+                f"the script must be a str, not {type(sql).__name__}. Nothing was run"
+            )
         with errors.translating():
             texts = [checked(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
@@ -359,9 +447,9 @@ class Connection:
             self._level = level
 
     def check_open(self) -> None:
-        """Raises `ProgrammingError` if the connection is closed."""
+        """Internal: raise `ProgrammingError` if the connection is closed."""
         if self._closed:
-            raise errors.ProgrammingError("the connection is closed: nothing was run. Connect again")
+            raise errors.ProgrammingError("the connection is closed. Nothing was run. Open a new connection")
 
     # Transactions
 
@@ -412,7 +500,7 @@ class Connection:
         return transaction
 
     def catch_up(self) -> None:
-        """What is asked next is as the connection's first query was: "first-primary" sees all that was acknowledged."""
+        """Internal: send the next query to the primary if the connection was opened with `"first-primary"`."""
         if self.is_current:
             self._sure = -1
 
@@ -433,7 +521,9 @@ class Connection:
         first, begins = words[0], self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
         if (first == "BEGIN" or ends) and not _CONTROL.fullmatch(text.sql):
-            raise errors.ProgrammingError(f"{first} is a statement by itself: nothing of this text was run")
+            raise errors.ProgrammingError(
+                f"unexpected SQL after {first}. Nothing was run. Execute {first} as a separate statement"
+            )
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
@@ -603,12 +693,34 @@ def connect(
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     factory: Callable[..., Connection] = Connection,
 ) -> Connection:
-    """A connection to the database of this name; joins a running system or starts one first if need be.
+    """Open a DB-API connection to a database. If this process has not joined a system yet, call `raylite.init` first.
 
-    name: or a `Database` that is at hand already; region, create: as in `raylite.connect`; consistency: as in
-    `Database.with_session`; timeout: seconds for a statement; seen, isolation_level, autocommit: as in `Connection`;
-    factory: makes it, a class below that one.
-    Raises `OperationalError` if there is no such database or system, `ProgrammingError` for a name that is none.
+    Args:
+        name: The database's name, or a `raylite.Database` handle.
+        region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
+        create: Whether to create the database if it does not exist.
+        consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
+            `Database.with_session`.
+        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1.
+        seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
+        isolation_level: The initial value of `Connection.isolation_level`.
+        autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
+        factory: A subclass of `Connection` to instantiate.
+
+    Raises:
+        OperationalError: The database does not exist, or the system did not respond.
+        ProgrammingError: `name`, `region` or `consistency` is invalid.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        connection = dbapi.connect("shop")
+        with connection:  # commits at the end of the block
+            connection.execute("INSERT INTO orders (customer, qty) VALUES (?, ?)", ("linus", 2))
+        assert connection.execute("SELECT count(*) FROM orders").fetchone() == (3,)
+        connection.close()
+        ```
     """
     with errors.translating():
         database = api.connect(name, create=create, region=region) if isinstance(name, str) else name

@@ -40,10 +40,20 @@ _INSERT: Final = re.compile(
 
 
 class Cursor:
-    """The result of the last statement. Use it from one thread at a time.
+    """A DB-API cursor, which runs statements and holds the result of the latest statement.
 
-    description: names of its columns, None without any; rowcount: rows that it changed, without those of triggers and
-    foreign key actions, -1 for what changes none; lastrowid: of the row that it inserted last, None before.
+    The whole result arrives when the statement runs, so fetching rows sends no request. A cursor is an iterator over
+    its rows, and a context manager that closes the cursor on exit. Use a cursor from one thread at a time.
+
+    Attributes:
+        connection: The connection that created the cursor.
+        description: A 7-tuple for each result column, or None if the statement has no result columns. The first item
+            is the column's name, and the other items are None.
+        rowcount: The number of rows that the latest `INSERT`, `UPDATE`, `DELETE` or `REPLACE` changed, excluding
+            changes by triggers and foreign key actions. The value is -1 after any other statement.
+        lastrowid: The rowid of the last row that `execute` inserted on this cursor, or None before the first insert.
+        arraysize: The default number of rows for `fetchmany`. The initial value is 1.
+        row_factory: The function that builds each row. The initial value is `Connection.row_factory`.
     """
 
     __slots__ = (
@@ -84,36 +94,89 @@ class Cursor:
         return found[0]
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Self:
-        """Runs one statement with these values for its parameters."""
+        """Run one SQL statement and return this cursor.
+
+        Args:
+            sql: The statement.
+            parameters: A sequence of values for `?` placeholders, or a mapping for `:name`, `@name` and `$name`
+                placeholders. Adapters that are registered with `sqlite3` are applied to the values.
+
+        Raises:
+            IntegrityError: The statement violated a constraint.
+            ProgrammingError: The parameters are invalid, or the cursor or connection is closed.
+            NotSupportedError: raylite does not permit the statement.
+            DataError: The statement exceeded a size or time limit.
+            OutcomeUnknown: A write may or may not have been committed.
+            OperationalError: SQLite rejected the statement, the database is unavailable, or raylite rolled back the
+                transaction. Check the error's `may_have_applied` attribute before you retry a write.
+
+        Example:
+            ```python
+            from raylite import dbapi
+
+            cursor = dbapi.connect("shop").cursor()
+            cursor.execute("SELECT customer FROM orders WHERE qty > :least", {"least": 4})
+            assert cursor.fetchall() == [("grace",)]
+            ```
+        """
         self._begin()
         rows, wrote = self.connection.run_one(sql, parameters)
         self._take(sql, rows, wrote=wrote)
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Self:
-        """Runs a statement with each of these, however many. Rows that it returns are dropped."""
+        """Run a write statement once for each set of parameters, and return this cursor.
+
+        The sets are sent in chunks of 100,000, and the output of `RETURNING` is discarded. After an error, the failed
+        chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in that
+        transaction. With `autocommit=True` and no open transaction, all chunks are rolled back.
+
+        Args:
+            sql: The statement.
+            parameters: One sequence or mapping of values for each execution.
+
+        Raises:
+            ProgrammingError: The statement is a `SELECT`.
+            DatabaseError: The statement failed. See `Cursor.execute`.
+        """
         self._begin()
         self.rowcount = self.connection.run_many(sql, parameters)
         return self
 
     def executescript(self, sql: str) -> Self:
-        """Runs all statements of a text after a commit, in one transaction, unless it has a BEGIN of its own."""
+        """Run an SQL script and return this cursor.
+
+        In the default transaction mode, the open transaction is committed first. Unlike in `sqlite3`, the script then
+        runs atomically, unless it contains `BEGIN`, `SAVEPOINT`, or a `PRAGMA` after another kind of statement. If
+        `autocommit` is False, the script becomes part of the current transaction.
+
+        Args:
+            sql: Statements separated by semicolons, without parameters.
+
+        Raises:
+            DatabaseError: A statement failed. The error's `may_have_applied` attribute is true if the script had
+                already committed writes.
+        """
         self._begin()
         self.connection.run_script(sql)
         return self
 
     def fetchone(self) -> Any:
-        """The next row, a tuple or what `row_factory` makes of it; None after the last."""
+        """Return the next row, or None if no rows remain. A row is a tuple unless `row_factory` is set."""
         found = self.fetchmany(1)
         return found[0] if found else None
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        """The next rows, `arraysize` of them unless given."""
+        """Return a list of the next rows. The list is empty if no rows remain.
+
+        Args:
+            size: The maximum number of rows. The default is `arraysize`.
+        """
         count = self.arraysize if size is None else size
         return self._fetch(self._next + max(0, count))
 
     def fetchall(self) -> list[Any]:
-        """All rows that are left."""
+        """Return a list of all remaining rows."""
         return self._fetch(None)
 
     def _fetch(self, end: int | None) -> list[Any]:
@@ -127,19 +190,28 @@ class Cursor:
         return found if make is None else [make(self, row) for row in found]
 
     def close(self) -> None:
-        """Lets the rows go; what it says of the last statement stays. Closing again does nothing."""
+        """Close the cursor and release its rows. `description`, `rowcount` and `lastrowid` keep their values."""
         self._rows = []
         self._closed = True
 
     def setinputsizes(self, sizes: object) -> None:
-        """PEP 249 asks for it; it does nothing."""
+        """Do nothing. PEP 249 requires this method.
+
+        Args:
+            sizes: Ignored.
+        """
 
     def setoutputsize(self, size: object, column: object = None) -> None:
-        """PEP 249 asks for it; it does nothing."""
+        """Do nothing. PEP 249 requires this method.
+
+        Args:
+            size: Ignored.
+            column: Ignored.
+        """
 
     def _begin(self) -> None:
         if self._closed:
-            raise errors.ProgrammingError("the cursor is closed: nothing was run. Make another one")
+            raise errors.ProgrammingError("the cursor is closed. Nothing was run. Create a new cursor")
         self._forget()
 
     def _forget(self) -> None:
@@ -160,12 +232,23 @@ class Cursor:
     def _left(self) -> list[tuple[Value, ...]]:
         self.connection.check_open()
         if self._closed:
-            raise errors.ProgrammingError("the cursor is closed: it has no rows any more")
+            raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
         return self._rows
 
 
 class Row(Sequence[Value]):
-    """A row that also has its values by the names of their columns, whatever their case, as `sqlite3.Row`."""
+    """A row whose values can be accessed by index or by case-insensitive column name, like `sqlite3.Row`.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        connection = dbapi.connect("shop")
+        connection.row_factory = dbapi.Row
+        row = connection.execute("SELECT customer, qty FROM orders WHERE id = 1").fetchone()
+        assert row["customer"] == row[0] == "ada"
+        ```
+    """
 
     __slots__ = ("_names", "_values")
 
@@ -197,7 +280,7 @@ class Row(Sequence[Value]):
         return f"<row {dict(zip(self._names, self._values, strict=True))}>"
 
     def keys(self) -> list[str]:
-        """The names of the columns."""
+        """Return the column names, in order."""
         return list(self._names)
 
 
@@ -279,7 +362,8 @@ def matching_case(statement: Statement) -> Statement:
         is_known = found["text"] or (found["pattern"] and at < len(values_))
         if found["more"] or not is_known or re.search(r"\?\d", _QUOTED.sub(" ", statement.sql)):
             raise errors.NotSupportedError(
-                "after PRAGMA case_sensitive_like LIKE takes ? or a text, and nothing joined to it. Nothing was run"
+                "with PRAGMA case_sensitive_like, a LIKE pattern must be a string literal or a single ? parameter, "
+                "and the statement cannot use numbered parameters. Nothing was run"
             )
         if found["pattern"]:
             value = values_[at]

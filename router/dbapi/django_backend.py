@@ -1,4 +1,4 @@
-"""Django's database backend `raylite.django`: the one for SQLite, over `raylite.dbapi` (docs/python.md, Django)."""
+"""Django's database backend `raylite.django`: SQLite's, over `raylite.dbapi` (docs/guides/python-tools.md)."""
 
 # The stubs of Django's backends are incomplete.
 # pyright: basic
@@ -161,8 +161,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         unknown = sorted(set(given) - _OPTIONS)
         if unknown:
             raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]['OPTIONS'] may have {', '.join(sorted(_OPTIONS))}, transaction_mode and "
-                f"init_command, not {', '.join(unknown)}"
+                f"DATABASES[{self.alias!r}]['OPTIONS'] has unsupported keys: {', '.join(unknown)}. "
+                f"The supported keys are {', '.join(sorted(_OPTIONS))}, transaction_mode and init_command."
             )
         return {"name": name, "consistency": FIRST_PRIMARY, **given}
 

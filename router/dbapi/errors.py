@@ -14,13 +14,19 @@ from raylite.router.client.caller import LEFT
 
 
 class Warning(sqlite3.Warning):
-    """PEP 249 asks for it; nothing raises it."""
+    """The warning class that PEP 249 requires. raylite never raises this class."""
 
 
 class Error(sqlite3.Error):
-    """Root of PEP 249's tree. Fields: message, SQLite's extended result code (0: none), whether a write may stay.
+    """The base class of all DB-API errors. Each PEP 249 error class also inherits from its namesake in `sqlite3`.
 
-    may_have_applied: whether the write that got this error can have taken effect.
+    If the error was caused by a `raylite.Error`, `__cause__` holds the original error.
+
+    Attributes:
+        message: The error message.
+        sqlite_errorcode: SQLite's extended result code, or 0 if the error has no code.
+        sqlite_errorname: The name of the result code, such as `SQLITE_CONSTRAINT_UNIQUE`, or `""`.
+        may_have_applied: True if the failed call can have changed the database. Do not retry such a call blindly.
     """
 
     def __init__(self, message: str, sqlite_errorcode: int = 0, may_have_applied: bool = False) -> None:
@@ -35,39 +41,43 @@ class Error(sqlite3.Error):
 
 
 class InterfaceError(Error, sqlite3.InterfaceError):
-    """PEP 249's: the driver was used wrongly."""
+    """The class that PEP 249 requires for errors in the driver itself. raylite never raises this class."""
 
 
 class DatabaseError(Error, sqlite3.DatabaseError):
-    """PEP 249's: the database says no."""
+    """The base class of the errors that statements, commits and connection attempts raise."""
 
 
 class DataError(DatabaseError, sqlite3.DataError):
-    """A value, text or result over a limit."""
+    """A value, statement or result exceeded a size limit, or a statement exceeded its time limit."""
 
 
 class OperationalError(DatabaseError, sqlite3.OperationalError):
-    """The system is in no state to do it, or SQLite refused a statement, as sqlite3 reports it."""
+    """SQLite rejected a statement, the database is missing or unavailable, or raylite rolled back the transaction.
+
+    As in `sqlite3`, the message starts with "database is locked" if a write timed out waiting for another transaction.
+    A write can have taken effect, so check `may_have_applied` before you retry.
+    """
 
 
 class IntegrityError(DatabaseError, sqlite3.IntegrityError):
-    """A constraint refused the write."""
+    """A write violated a constraint, or a value has the wrong type for a rowid or a `STRICT` column."""
 
 
 class InternalError(DatabaseError, sqlite3.InternalError):
-    """Damage that was found and not passed on."""
+    """raylite detected corrupt data and did not use it."""
 
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
-    """The caller's fault: parameters, a closed cursor, a bookmark."""
+    """A parameter, name or bookmark is invalid, or the program used a closed connection or cursor."""
 
 
 class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):
-    """What reaches outside of a database."""
+    """raylite does not support the operation, such as `ATTACH` or a user-defined SQL function."""
 
 
 class OutcomeUnknown(OperationalError):
-    """Nobody can say whether the write took effect: read before you repeat it."""
+    """A write may or may not have been committed. Read on the same connection to find out before you retry it."""
 
 
 def is_gone(error: BaseException) -> bool:

@@ -1,4 +1,4 @@
-"""SQLAlchemy's dialects for `raylite:///NAME`: SQLite's, over `raylite.dbapi` (docs/python.md, SQLAlchemy).
+"""SQLAlchemy's dialects for `raylite:///NAME`: SQLite's, over `raylite.dbapi` (docs/guides/python-tools.md).
 
 A transaction begins with its first write, as with Python's own driver for SQLite.
 """
@@ -67,8 +67,8 @@ class RayliteDialect(SQLiteDialect):
         unknown = sorted(set(url.query) - set(_OPTIONS))
         if unknown or url.username or url.password or url.port or (url.database and url.host):
             raise exc.ArgumentError(
-                f"{url.render_as_string()!r} is no raylite URL; those are raylite:///NAME, with "
-                f"{', '.join(_OPTIONS)} after a question mark"
+                f"{url.render_as_string()!r} is not a valid raylite URL. Use raylite:///NAME, without a host, port, "
+                f"user or password. The supported query parameters are {', '.join(_OPTIONS)}."
             )
         for name, value in url.query.items():
             options[name] = _OPTIONS[name](value)

@@ -45,7 +45,7 @@ def _caller() -> str:
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("raylite."):
         frame = frame.f_back
-    return "an unknown place" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    return "an unknown location" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 def _warn(opened_at: str, pid: int) -> None:

@@ -1,4 +1,4 @@
-"""yoyo-migrations' backend for `raylite:///NAME` (docs/python.md, yoyo)."""
+"""yoyo-migrations' backend for `raylite:///NAME` (docs/guides/python-tools.md)."""
 
 # yoyo has no types.
 # pyright: basic

@@ -1,4 +1,4 @@
-"""How the rows of one query are cut into parts that are read at one bookmark by many (docs/python.md, Ray Data).
+"""How the rows of one query are cut into parts that are read at one bookmark by many (docs/guides/ray.md).
 
 The rule: a column whose values are all numbers or NULL, the first such one unless its name is given, is cut into ranges
 of equal width between its least and its greatest value; rows where it is NULL belong to the first range. The ranges
@@ -24,6 +24,7 @@ _AT_ONCE = 400
 """Columns whose facts one statement tells: SQLite's results have 2,000 at most."""
 _REAL, _LARGE = 1, 2
 """That some values are REAL, and that some are integers so large that not every one is a REAL exactly."""
+_CAST = "Use CAST in the query to give the column a single type."
 
 
 class Kind(enum.StrEnum):
@@ -75,7 +76,7 @@ def plan(
     Raises `ParameterError` if the rows cannot be cut so, `NotAllowed` without cold storage if there is a cut.
     """
     if not 1 <= count <= limits.BATCH_STATEMENTS:
-        raise ParameterError(f"parallelism is a number from 1 to {limits.BATCH_STATEMENTS}, not {count}")
+        raise ParameterError(f"parallelism must be between 1 and {limits.BATCH_STATEMENTS:,}, not {count}")
     bookmark, given = _newest(database), tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
@@ -132,15 +133,15 @@ def _column(name: str, facts: Sequence[Value]) -> Column:
         assert isinstance(low, Number), "its type says so"
         assert isinstance(high, Number), "its type says so"
         if facts[2] == _REAL + _LARGE:
-            reason = (
-                f"the column {name} has reals, and integers that no real is exactly: CAST it to one of them"
+            raise ParameterError(
+                f"column {name!r} mixes REAL values with integers that are too large to convert to REAL exactly",
+                _CAST,
             )
-            raise ParameterError(reason)
         return Column(name, Kind.REAL if facts[2] == _REAL else Kind.INTEGER, low, high)
     if len(kinds) == 1:
         return Column(name, Kind(kinds.pop()))
     raise ParameterError(
-        f"the column {name} has values of several types, {' and '.join(sorted(kinds))}: CAST it to one of them"
+        f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})", _CAST
     )
 
 
@@ -152,10 +153,12 @@ def _chosen(columns: Sequence[Column], name: str) -> Column:
     ]
     found = [one for one in usable if name in {"", one.name}]
     if not found:
-        wanted = f"{name} is no column" if name else "the result has no column"
+        wanted = f"column {name!r}" if name else "column"
+        names = ", ".join(one.name for one in usable)
+        remedy = f"Choose one of these columns: {names}" if usable else "Add a numeric column to the query"
         raise ParameterError(
-            f"{wanted} whose values are all finite numbers, by which its rows could be cut into parts; those are "
-            f"{', '.join(one.name for one in usable) or 'none'}. Use parallelism=1, or add one"
+            f"cannot partition the result, because it has no {wanted} that contains only finite numbers",
+            f"{remedy}. Alternatively, use parallelism=1.",
         )
     return min(found, key=lambda one: one.low is None)
 

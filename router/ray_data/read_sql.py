@@ -23,13 +23,37 @@ def read_sql(
     regions: Sequence[str] = (),
     **options: Any,
 ) -> ray.data.Dataset:
-    """What `sql`, a SELECT, finds in the database now, in `parallelism` blocks or fewer, all at one bookmark.
+    """Read the result of a query into a Ray Dataset, optionally in parallel from several replicas.
 
-    column: by whose ranges the rows are cut, the first one of numbers unless given; regions: whose copies are asked in
-    turn, those of all replicas unless given, and for a single block the nearest; options: of
-    `ray.data.read_datasource`, such as `num_cpus`. A part has at most 1,000,000 rows and 256 MiB. Above parallelism 1
-    it needs cold storage, from which each copy's node builds that state once. Needs `raylite[data]`.
-    Raises `ParameterError` for rows that cannot be cut so, and what a read raises.
+    This function needs the `raylite[data]` extra. The dataset includes every write acknowledged before the call. Each
+    block is limited to 1,000,000 rows and 256 MiB.
+
+    If `parallelism` is above 1, all blocks are read at the same bookmark, which needs cold storage. The primary first
+    scans the whole result to find the column types and ranges. The query must be deterministic, because each block
+    runs the query separately.
+
+    Args:
+        sql: A `SELECT` statement.
+        database: The database's name.
+        params: The values for the statement's parameters.
+        parallelism: The maximum number of blocks, from 1 to 10,000.
+        column: The numeric column whose range is divided into equal intervals, one for each block. The default is the
+            first numeric column of the result.
+        regions: The regions to read from, which are assigned to the blocks in rotation. The default is all regions
+            that have a replica, or the nearest replica if `parallelism` is 1.
+        **options: Keyword arguments for `ray.data.read_datasource`, such as `num_cpus`.
+
+    Raises:
+        ParameterError: `parallelism` is out of range, no column is suitable for partitioning, or a column of a
+            partitioned result has values of mixed types.
+        NotAllowed: `parallelism` is above 1, and the system has no cold storage.
+        Error: The query failed. See `Statement.all`.
+
+    Example:
+        ```python
+        orders = raylite.read_sql("SELECT * FROM orders", "shop", parallelism=4, column="id")
+        print(orders.sum("qty"))
+        ```
     """
     from raylite.router.ray_data.dataset import dataset  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 

@@ -1,1 +1,1 @@
-"""Ray Serve on raylite; users import it as `raylite.serve` (docs/python.md, Ray Serve)."""
+"""Ray Serve on raylite; users import it as `raylite.serve` (docs/guides/ray.md)."""

@@ -51,10 +51,30 @@ WHERE queue = ? AND status IN ('PENDING', 'STARTED', 'RETRY') AND due <= {_NOW} 
 
 
 class TaskQueue(TaskProcessorAdapter):
-    """See `ray.serve.schema.TaskProcessorAdapter`; `adapter_config={"database": "jobs"}` names the database.
+    """A task queue for Ray Serve's asynchronous inference that stores tasks in a raylite database instead of a broker.
 
-    Arguments and results are JSON. A task runs at least once, and again until it has ended well, `max_retries` times at
-    most; an attempt whose process ends counts as one. Handlers may be coroutine functions.
+    Select the queue with `adapter="raylite.serve.TaskQueue"` in Ray Serve's `TaskProcessorConfig`, and name the
+    database in `adapter_config`. Task arguments and results must be JSON-serializable. Handlers may be coroutine
+    functions.
+
+    A failed task is retried up to `max_retries` times, so a handler can run more than once for the same task. If a
+    worker dies, its attempt counts as a failure, and the task becomes available to other workers within 30 seconds.
+
+    Args:
+        config: Ray Serve's configuration for the task processor.
+
+    Example:
+        ```python
+        from ray.serve.schema import TaskProcessorConfig
+        from ray.serve.task_consumer import instantiate_adapter_from_config
+
+        config = TaskProcessorConfig(
+            queue_name="images", adapter="raylite.serve.TaskQueue", adapter_config={"database": "jobs"}
+        )
+        queue = instantiate_adapter_from_config(config)
+        task = queue.enqueue_task_sync("resize", ["cat.png", 800])
+        assert queue.get_task_status_sync(task.id).status == "PENDING"
+        ```
     """
 
     def __init__(self, config: TaskProcessorConfig) -> None:
@@ -64,13 +84,22 @@ class TaskQueue(TaskProcessorAdapter):
         self._stopping = threading.Event()  # for those that work now: what is stopped stays so
 
     def initialize(self, consumer_concurrency: int = 1) -> None:
-        """Makes the database, if there is none, and its table."""
+        """Connect to the database, and create the database and its task table if necessary. Ray Serve calls this.
+
+        Args:
+            consumer_concurrency: The number of tasks that this consumer runs at the same time.
+        """
         self._concurrency = consumer_concurrency
         self._database: Database = api.connect(self._config.adapter_config["database"], create=True)
         self._database.exec(_TABLES)
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
-        """Tasks of this name are for that function."""
+        """Register the handler for tasks of one name. Ray Serve calls this method for each `@task_handler`.
+
+        Args:
+            func: The function or coroutine function that runs the tasks.
+            name: The task name. The default is the function's name.
+        """
         self._handlers[name or func.__name__] = func
 
     # For who has work
@@ -78,13 +107,26 @@ class TaskQueue(TaskProcessorAdapter):
     def enqueue_task_sync(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any
     ) -> TaskResult:
-        """Once this returns the task survives the end of any process. options: `delay`, seconds until it may begin.
+        """Add a task to the queue. The task is committed to the database before the call returns.
 
-        Raises `OutcomeUnknown` if nobody can say for a minute or more whether it was taken in.
+        Args:
+            task_name: The name under which the task's handler is registered.
+            args: The positional arguments for the handler.
+            kwargs: The keyword arguments for the handler.
+            **options: The only option is `delay`, the number of seconds to wait before the task may start.
+
+        Returns:
+            A `TaskResult` with the task's id and the status `PENDING`.
+
+        Raises:
+            TypeError: An option is unknown, or an argument is not JSON-serializable.
+            raylite.OutcomeUnknown: After three attempts, the task may or may not have been added.
         """
         delay = float(options.pop("delay", 0.0))
         if options:
-            raise TypeError(f"a task takes the option delay, not {', '.join(options)}. Nothing was taken in")
+            raise TypeError(
+                f"unsupported task options: {', '.join(options)}. The only option is delay. The task was not enqueued."
+            )
         return self._add(task_name, [list(args or ()), dict(kwargs or {})], delay)
 
     def _add(self, name: str, args: object, delay: float) -> TaskResult:
@@ -103,58 +145,82 @@ class TaskQueue(TaskProcessorAdapter):
         return TaskResult(id=task_id, status="PENDING", created_at=time.time(), result=None)
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
-        """PENDING, STARTED, RETRY, SUCCESS with its result, FAILURE with the error's text, or REVOKED."""
+        """Return the status and result of a task.
+
+        Args:
+            task_id: The id that `enqueue_task_sync` returned.
+
+        Returns:
+            A `TaskResult` whose status is `PENDING`, `STARTED`, `RETRY`, `SUCCESS`, `FAILURE` or `REVOKED`. Its
+            `result` is the handler's return value for `SUCCESS`, and the error message for `RETRY` and `FAILURE`.
+
+        Raises:
+            KeyError: The task does not exist. A finished task is deleted after one day.
+        """
         find = self._database.prepare("SELECT status, created, result FROM serve_tasks WHERE id = ?")
         found = find.bind(task_id).first()
         if found is None:
-            raise KeyError(f"no task {task_id}; a result is kept for a day")
+            raise KeyError(f"task {task_id} does not exist (finished tasks are deleted after one day)")
         is_over = found["result"] is not None and found["status"] != "STARTED"
         result = json.loads(str(found["result"])) if is_over else None
         created = float(str(found["created"]))
         return TaskResult(id=task_id, status=str(found["status"]), created_at=created, result=result)
 
     def cancel_task_sync(self, task_id: str) -> None:
-        """It does not begin any more, nor once more; what has begun goes on, and its result is not kept."""
+        """Cancel an unfinished task, so that no further attempt starts.
+
+        A running attempt is not interrupted, but its result is discarded.
+
+        Args:
+            task_id: The id that `enqueue_task_sync` returned.
+        """
         cancel = f"UPDATE serve_tasks SET status = 'REVOKED', result = NULL, due = {_NOW} WHERE id = ?"
         self._database.prepare(f"{cancel} AND status IN ('PENDING', 'STARTED', 'RETRY')").bind(task_id).run()
 
     def get_metrics_sync(self) -> dict[str, Any]:
-        """How many tasks there are in each state."""
+        """Return a dict that maps each task status to the number of tasks in this queue that have the status."""
         count = "SELECT status, count(*) AS tasks FROM serve_tasks WHERE queue = ? GROUP BY status"
         found = self._database.prepare(count).bind(self._config.queue_name).all().results
         return {str(one["status"]): one["tasks"] for one in found}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
-        """Whether the database answers."""
+        """Check that the database responds to a query.
+
+        Returns:
+            `[{name: {"ok": "pong"}}]`, where `name` is the database's name.
+
+        Raises:
+            raylite.Error: The query failed.
+        """
         self._database.prepare("SELECT 1").all()
         return [{self._database.name: {"ok": "pong"}}]
 
     async def enqueue_task_async(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any
     ) -> TaskResult:
-        """See `enqueue_task_sync`."""
+        """Add a task to the queue without blocking the event loop. See `TaskQueue.enqueue_task_sync`."""
         return await asyncio.to_thread(self.enqueue_task_sync, task_name, args, kwargs, **options)
 
     async def get_task_status_async(self, task_id: str) -> TaskResult:
-        """See `get_task_status_sync`."""
+        """Return a task's status without blocking the event loop. See `TaskQueue.get_task_status_sync`."""
         return await asyncio.to_thread(self.get_task_status_sync, task_id)
 
     async def cancel_task_async(self, task_id: str) -> None:
-        """See `cancel_task_sync`."""
+        """Cancel a task without blocking the event loop. See `TaskQueue.cancel_task_sync`."""
         await asyncio.to_thread(self.cancel_task_sync, task_id)
 
     async def get_metrics_async(self) -> dict[str, Any]:
-        """See `get_metrics_sync`."""
+        """Count the tasks by status without blocking the event loop. See `TaskQueue.get_metrics_sync`."""
         return await asyncio.to_thread(self.get_metrics_sync)
 
     async def health_check_async(self) -> list[dict[str, Any]]:
-        """See `health_check_sync`."""
+        """Check that the database responds, without blocking the event loop. See `TaskQueue.health_check_sync`."""
         return await asyncio.to_thread(self.health_check_sync)
 
     # For who does it
 
     def start_consumer(self, **_: Any) -> None:
-        """Begins to take tasks, so many at a time as the deployment has places for."""
+        """Start the worker threads that run tasks. Ray Serve calls this method, and keyword arguments are ignored."""
         if self._workers:
             return
         self._stopping = threading.Event()
@@ -164,7 +230,12 @@ class TaskQueue(TaskProcessorAdapter):
             work.start()
 
     def stop_consumer(self, timeout: float = 10.0) -> None:
-        """Takes no more, and waits so long at most for what has begun; others do what does not end by then."""
+        """Stop taking new tasks, and wait for the running tasks to finish.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. If the process exits before a task finishes, another
+                consumer retries the task.
+        """
         self._stopping.set()
         until = time.monotonic() + timeout
         while self._workers:
@@ -183,7 +254,9 @@ class TaskQueue(TaskProcessorAdapter):
                     0.0 if is_due and self._do_one() else min(2 * pause + _LOOK_SECONDS[0], _LOOK_SECONDS[1])
                 )
             except Exception:  # mostly the database is away: its tasks wait
-                _LOGGER.exception("the task queue %s", self._database.name)
+                _LOGGER.exception(
+                    "Failed to process the task queue in database %s. Retrying.", self._database.name
+                )
                 pause = _LOOK_SECONDS[1]
 
     def _do_one(self) -> bool:
@@ -200,7 +273,9 @@ class TaskQueue(TaskProcessorAdapter):
         if task is None:
             return False
         if int(str(task["attempts"])) > self._attempts:
-            self._fail(task, RuntimeError("the process that had it ended, or was not heard of any more"))
+            self._fail(
+                task, RuntimeError("the worker that ran the last attempt exited or stopped responding")
+            )
             return True
         ended = threading.Event()
         holder = threading.Thread(target=self._hold, args=(task, ended), daemon=True)
@@ -211,7 +286,7 @@ class TaskQueue(TaskProcessorAdapter):
             result = handler(*args, **kwargs)
             text = json.dumps(asyncio.run(result) if asyncio.iscoroutine(result) else result)
         except BaseException as error:
-            _LOGGER.exception("task %s, attempt %s", task["name"], task["attempts"])
+            _LOGGER.exception("Task %s failed on attempt %s.", task["name"], task["attempts"])
             self._fail(task, error)
         else:
             self._succeed(task, text)
@@ -241,7 +316,9 @@ class TaskQueue(TaskProcessorAdapter):
                 pause = _HOLD_SECONDS / 3
             except Error:
                 pause = _LOOK_SECONDS[1]
-                _LOGGER.exception("task %s cannot be held: another one may take it", task["id"])
+                _LOGGER.exception(
+                    "Failed to renew the claim on task %s. Another worker may run the task again.", task["id"]
+                )
 
     def _succeed(self, task: dict[str, Any], result: str) -> None:
         """Notes it, however long the database is away. Another one may have begun by then: it is done all the same."""
@@ -251,7 +328,7 @@ class TaskQueue(TaskProcessorAdapter):
             except Invalid as error:  # it is too large
                 self._fail(task, error)
             except Error:
-                _LOGGER.exception("what came of task %s is not noted yet", task["id"])
+                _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
                 if not self._stopping.wait(_LOOK_SECONDS[1]):
                     continue
             return

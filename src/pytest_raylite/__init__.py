@@ -1,6 +1,7 @@
-"""pytest's fixture `raylite_db`: a new database for each test, without Ray (docs/python.md, Tests).
+"""The pytest plugin that provides the `raylite_db` fixture (docs/guides/testing.md).
 
-A package of its own: pytest imports it wherever raylite is installed, and raylite itself only where it is used.
+pytest imports the plugin wherever raylite is installed. The plugin is a separate package, so that raylite itself is
+imported only when a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -20,9 +21,7 @@ _numbers = count(1)
 
 @pytest.fixture(scope="session")
 def raylite_systems() -> Iterator[list[Running]]:
-    """Systems in this very process, the last of which may live: code under test finds its databases by
-    `raylite.connect`.
-    """
+    """Internal: track the systems that `raylite_db` starts, and stop them at the end of the test session."""
     systems: list[Running] = []
     yield systems
     for one in systems:
@@ -31,7 +30,19 @@ def raylite_systems() -> Iterator[list[Running]]:
 
 @pytest.fixture
 def raylite_db(raylite_systems: list[Running]) -> Iterator[raylite.Database]:
-    """A new database without tables, which is deleted afterwards; `raylite_db.name` is its name."""
+    """Provide a new, empty `Database` for one test, and delete the database afterwards.
+
+    The fixture starts `raylite.local()` on first use, so tests do not need Ray. Code under test can open the same
+    database with `raylite.connect(raylite_db.name)`.
+
+    Example:
+        ```python
+        def test_insert(raylite_db):
+            raylite_db.exec("CREATE TABLE customers (name TEXT)")
+            raylite_db.prepare("INSERT INTO customers VALUES (?)").bind("ada").run()
+            assert raylite_db.prepare("SELECT name FROM customers").first("name") == "ada"
+        ```
+    """
     import raylite  # noqa: PLC0415 - see above
     from raylite.router.client.api import delete_database  # noqa: PLC0415 - see above
 

@@ -1,4 +1,4 @@
-"""PEP 249: `raylite.dbapi.connect("shop")` (docs/python.md)."""
+"""A DB-API 2.0 (PEP 249) driver for raylite that follows Python's `sqlite3` module (docs/guides/python-tools.md)."""
 
 from typing import Final
 
@@ -36,13 +36,16 @@ from raylite.router.dbapi.types import (
 from raylite.router.dbapi.uncommitted import UncommittedWritesWarning
 
 apilevel: Final = "2.0"
+"""The supported version of the DB-API."""
 threadsafety: Final = 2
-"""Threads may share connections, whose statements then run one after the other, but not cursors."""
+"""The PEP 249 thread safety level: threads may share the module and connections, but not cursors."""
 paramstyle: Final = "qmark"
+"""The placeholder style, `?`. Named placeholders such as `:name` also work."""
 
 sqlite_version: Final = apsw.sqlite_lib_version()
+"""The version of the client's SQLite library. Run `SELECT sqlite_version()` for the version that serves a database."""
 sqlite_version_info: Final = tuple(int(part) for part in sqlite_version.split("."))
-"""Of the SQLite in this process; that of the database is `SELECT sqlite_version()`."""
+"""The version of the client's SQLite library, as a tuple of integers."""
 
 __all__ = [
     "BINARY",

@@ -1,4 +1,4 @@
-"""A queue for Ray Serve's asynchronous inference: `adapter="raylite.serve.TaskQueue"` (docs/python.md, Ray Serve)."""
+"""A durable task queue for Ray Serve's asynchronous inference (docs/guides/ray.md)."""
 
 from raylite.router.serve.task_queue import TaskQueue
 

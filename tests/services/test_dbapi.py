@@ -105,9 +105,11 @@ def test_like_matches_case_where_a_program_says_so(
         text = f"SELECT a FROM texts WHERE {sql}"
         assert connection.execute(text, parameters).fetchall() == theirs.execute(text, parameters).fetchall()
     for text, values in (("a", ()), ("'%' || ?", ("a",)), ("? || '%'", ("a",)), ("?1", ("a",))):
-        with pytest.raises(dbapi.NotSupportedError, match="nothing joined"):
+        with pytest.raises(
+            dbapi.NotSupportedError, match=r"must be a string literal or a single \? parameter"
+        ):
             connection.execute(f"SELECT a FROM texts WHERE a LIKE {text}", values)
-    with pytest.raises(dbapi.NotSupportedError, match="nothing joined"):
+    with pytest.raises(dbapi.NotSupportedError, match=r"must be a string literal or a single \? parameter"):
         connection.executemany("DELETE FROM texts WHERE a LIKE ?", [("b",)])
     connection.execute("PRAGMA case_sensitive_like = off")
     assert len(connection.execute("SELECT a FROM texts WHERE a LIKE 'ADA'").fetchall()) == 2
@@ -247,7 +249,7 @@ def test_a_script_is_all_or_nothing_and_its_comments_and_triggers_are_understood
         connection.executescript("INSERT INTO t VALUES (1, ';'); INSERT INTO missing VALUES (1);")
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
     not_text: Any = 5
-    with pytest.raises(dbapi.ProgrammingError, match="is text, not a int"):
+    with pytest.raises(dbapi.ProgrammingError, match="must be a str, not int"):
         connection.executescript(not_text)
     connection.executescript("  -- nothing; here\n")
     connection.executescript(
@@ -371,11 +373,11 @@ def test_a_transaction_that_is_lost_stays_so_until_the_program_ends_it(connectio
     with pytest.raises(dbapi.IntegrityError):
         connection.execute("INSERT OR ROLLBACK INTO t VALUES (1, 1)")
     for _ in range(2):
-        with pytest.raises(dbapi.OperationalError, match="was lost"):
+        with pytest.raises(dbapi.OperationalError, match="was rolled back"):
             connection.execute("INSERT INTO t VALUES (2, 1)")
-    with pytest.raises(dbapi.OperationalError, match="was lost"):
+    with pytest.raises(dbapi.OperationalError, match="was rolled back"):
         connection.commit()
-    with pytest.raises(dbapi.OperationalError, match="did not succeed"):
+    with pytest.raises(dbapi.OperationalError, match="the previous commit raised an error"):
         connection.commit()
     connection.rollback()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
@@ -388,7 +390,7 @@ def test_after_a_commit_that_failed_none_succeeds_before_a_rollback(connection: 
     with pytest.raises(dbapi.IntegrityError):
         connection.commit()
     for text in ("INSERT INTO t VALUES (7, 1)", "SELECT 1", "BEGIN", "COMMIT"):
-        with pytest.raises(dbapi.OperationalError, match="did not succeed"):
+        with pytest.raises(dbapi.OperationalError, match="the previous commit raised an error"):
             connection.execute(text)
     assert connection.in_transaction
     connection.rollback()
@@ -404,7 +406,7 @@ def test_who_only_ever_commits_goes_on_after_one_that_was_lost(connection: dbapi
     connection.execute("INSERT INTO t VALUES (1, 1)")
     with pytest.raises(dbapi.IntegrityError):
         connection.execute("INSERT OR ROLLBACK INTO t VALUES (1, 1)")
-    with pytest.raises(dbapi.OperationalError, match="was lost"):
+    with pytest.raises(dbapi.OperationalError, match="was rolled back"):
         connection.commit()
     connection.execute("INSERT INTO t VALUES (2, 1)")
     connection.commit()
@@ -583,7 +585,7 @@ def test_what_begins_as_the_control_of_a_transaction_and_is_more_is_refused(
     if sql.startswith("COMMIT"):
         connection.execute("BEGIN")
     before = connection.in_transaction
-    with pytest.raises(dbapi.ProgrammingError, match="a statement by itself"):
+    with pytest.raises(dbapi.ProgrammingError, match="as a separate statement"):
         connection.execute(sql)
     assert connection.in_transaction is before
     connection.execute("/* */ ROLLBACK TRANSACTION; -- x" if before else " begin immediate transaction ;")
@@ -625,7 +627,7 @@ def test_a_rollback_ends_the_statement_that_another_thread_waits_for(connection:
         with pytest.raises(TimeoutError):
             asked.result(0.5)
         connection.rollback()
-        with pytest.raises(dbapi.OperationalError, match="its caller has left it"):
+        with pytest.raises(dbapi.OperationalError, match="the client requested a rollback"):
             asked.result()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
 

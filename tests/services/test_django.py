@@ -103,7 +103,7 @@ settings.DATABASES["default"]["OPTIONS"]["file"] = "x"
 try:
     connection.ensure_connection()
 except ImproperlyConfigured as error:
-    assert "not file" in str(error), error
+    assert "unsupported keys: file." in str(error), error
 else:
     sys.exit("an unknown option was taken")
 print("done")

@@ -276,13 +276,13 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
             await ask("undelete", back.database_id)
         old = await ask("undelete", back.database_id, "old")
         assert (old.name, await rows(old)) == ("old", kept)
-        with pytest.raises(NotAllowed, match="Renaming"):
+        with pytest.raises(NotAllowed, match="existing database 'old' under a new name"):
             await ask("undelete", old.database_id, "other")
         with pytest.raises(DatabaseNotFound):
             await ask("undelete", "never")
         await ask("create", "empty", "", HERE, "auto")
         await ask("delete", "empty")
-        with pytest.raises(NotAllowed, match="has nothing"):
+        with pytest.raises(NotAllowed, match="without its data in cold storage"):
             await ask("undelete", "empty")
 
     run(tmp_path, case)

@@ -139,7 +139,7 @@ many = queue(3)
 many.register_task_handle(vanish)
 many._hold = lambda task, ended: None
 many.start_consumer()
-assert wait(asking.enqueue_task_sync("vanish").id, "FAILURE").result.startswith("RuntimeError: the process")
+assert wait(asking.enqueue_task_sync("vanish").id, "FAILURE").result.startswith("RuntimeError: the worker")
 let_vanish.set()
 many.stop_consumer()
 assert attempts.count("vanish") == 2

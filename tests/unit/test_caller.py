@@ -91,7 +91,7 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
     async def case() -> None:
         runtime = Runtime(Settings("system", "", b"", Regions()), around=Around())  # type: ignore[arg-type]
         asked = Query("shop", Mode.RUN, (Statement("INSERT INTO t VALUES (1)"),), "", 1.0)
-        with pytest.raises(Unreachable, match="Nothing was run"):
+        with pytest.raises(Unreachable, match="Nothing was applied"):
             await Caller(runtime, "enam").ask("primary:shop", asked, 1.0)
         assert not silent.is_open
 

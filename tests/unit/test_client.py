@@ -110,7 +110,7 @@ def test_sizes_are_checked_before_anything_is_sent() -> None:
 def test_sql_that_is_no_text_is_refused() -> None:
     prepare: Callable[..., AsyncStatement] = World().database().with_session().prepare
     for sql in (None, b"SELECT 1"):
-        with pytest.raises(ParameterError, match="SQL is text"):
+        with pytest.raises(ParameterError, match="the SQL must be a str"):
             prepare(sql)
     with pytest.raises(StatementError, match="surrogate"):
         prepare("SELECT '\ud800'")
@@ -153,12 +153,12 @@ def test_first_is_none_without_rows() -> None:
 
 def test_first_of_a_column_that_is_not_there_says_which_there_are() -> None:
     for found in (rows(("a", "b"), (1, 2)), rows(("a", "b"))):
-        with pytest.raises(StatementError, match=r"no column 'c' in \['a', 'b'\]"):
+        with pytest.raises(StatementError, match=r"no column 'c'; its columns are \['a', 'b'\]"):
             run(answering(found).first("c"))
 
 
 def test_first_of_a_column_that_a_write_does_not_give_says_that_it_has_written() -> None:
-    with pytest.raises(PartlyApplied, match="what it wrote stays") as found:
+    with pytest.raises(PartlyApplied, match="its writes remain in effect") as found:
         run(World().database().prepare(WRITE).first("id"))
     assert found.value.may_have_applied
 
@@ -244,7 +244,7 @@ def test_a_query_takes_no_longer_than_its_timeout() -> None:
         world = World()
         world.on(PRIMARY, *[Unreachable("it", "gone")] * 100)
         began = now()
-        with pytest.raises(Unreachable, match="within 2 s"):
+        with pytest.raises(Unreachable, match="timed out after 2 s"):
             await world.database().prepare(READ).all(timeout=2)
         return now() - began
 
@@ -332,7 +332,7 @@ def test_waiting_for_its_turn_counts_against_a_querys_timeout() -> None:
         world.on(NEAR, After(5.0, world.answer(query_of(session.prepare(READ)))))
         slow = asyncio.create_task(session.prepare(READ).all())
         await asyncio.sleep(0)
-        with pytest.raises(Unreachable, match="an earlier query of this session"):
+        with pytest.raises(Unreachable, match="waiting for an earlier query in the same session"):
             await session.prepare(READ).all(timeout=1.0)
         await slow
         assert len(world.asked) == 1

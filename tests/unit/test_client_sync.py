@@ -190,7 +190,7 @@ def test_a_call_on_the_loops_own_thread_is_refused_and_does_not_hang(
     async def inside() -> None:
         db.prepare(READ).all()
 
-    with pytest.raises(RuntimeError, match="await instead"):
+    with pytest.raises(RuntimeError, match="would deadlock"):
         background.run(inside(), SOON)
 
 
@@ -216,7 +216,7 @@ def test_stopping_ends_waits_and_the_next_use_starts_anew(background: Background
         waiting = threads.submit(background.run, asyncio.sleep(SOON), SOON)
         wait_until(lambda: background.run(_others(), SOON))
         background.stop()
-        with pytest.raises(OutcomeUnknown, match="left the system"):
+        with pytest.raises(OutcomeUnknown, match="shut down while the request was in flight"):
             waiting.result(SOON)
     assert background.running is None
     assert background.run(asyncio.sleep(0, "again"), SOON) == "again"

@@ -111,7 +111,7 @@ def test_a_policy_that_this_process_cannot_use_is_told_of_and_the_table_is_follo
 ) -> None:
     async def case(cluster: Cluster, runtime: Runtime) -> None:
         cluster.told, cluster.policy = True, b"no pickle"
-        with pytest.warns(RuntimeWarning, match="the nearest copy is asked"):
+        with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
             assert await runtime.entry("shop") == ROUTE
         assert isinstance(runtime.policy, Nearest)
 
@@ -120,7 +120,7 @@ def test_a_policy_that_this_process_cannot_use_is_told_of_and_the_table_is_follo
 
 def test_a_process_that_has_left_its_cluster_starts_no_other() -> None:
     """Ray does that when it is asked for an actor; the fixture `no_ray` fails then."""
-    with pytest.raises(Unreachable, match="has left its cluster"):
+    with pytest.raises(Unreachable, match="has disconnected from the Ray cluster"):
         asyncio.run(handles.call("registry", "ready"))
 
 
@@ -137,5 +137,5 @@ def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         api, "settings", lambda: Settings("system", "", b"", Regions(), virtual=("enam", "weur"))
     )
-    with pytest.raises(InvalidName, match="one of enam, weur"):
+    with pytest.raises(InvalidName, match="the available regions are enam, weur"):
         asyncio.run(api.connect_async("shop", region="mars"))

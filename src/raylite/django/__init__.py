@@ -1,1 +1,1 @@
-"""Django's database backend: `"ENGINE": "raylite.django"` (docs/python.md, Django)."""
+"""The Django database backend, selected with `"ENGINE": "raylite.django"` (docs/guides/python-tools.md)."""

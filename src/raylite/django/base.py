@@ -1,4 +1,4 @@
-"""Where Django looks for a backend."""
+"""The module from which Django imports the backend's `DatabaseWrapper`."""
 
 from raylite.router.dbapi.django_backend import DatabaseWrapper
 
