@@ -22,7 +22,7 @@ from starlette.types import Scope as Connection
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.router.http.conversation import Conversation, entries, failure, weight
 from raylite.router.http.counts import Counts
-from raylite.router.http.error_text import Refused, error_text
+from raylite.router.http.error_text import Refused, query_error_text
 from raylite.router.http.ports import Authorizer, Databases, Target, leave_to_query
 from raylite.router.http.reading import Rejected, aside, bearer, body_of, unless_left
 from raylite.router.http.requests import decoded
@@ -96,11 +96,11 @@ class Binding:
         except Refused as refused:
             return _json(failure(str(refused)))
         except Error as error:
-            return _json(failure(error_text(error)))
+            return _json(failure(query_error_text(error)))
         try:
             asked = await unless_left(request, conversation.ask(groups))
         except Error as error:
-            return _json(failure(error_text(error)), token=conversation.bookmark)
+            return _json(failure(query_error_text(error)), token=conversation.bookmark)
         statements = [statement for group in groups for statement in group.statements]
         self._counts.add(target.database_id, statements, asked.answer.results)
         token = conversation.bookmark

@@ -33,15 +33,20 @@ class Refused(Exception):
     """A request that D1 refuses before it runs anything, in the words that the caller gets."""
 
 
+def query_error_text(error: Error) -> str:
+    """Return the text for a failed query. D1 has its own words for the statements that it does not allow."""
+    if isinstance(error, NotAllowed):
+        return _NO_TRANSACTION if error.what.split()[0] in _BY_HAND else "not authorized: SQLITE_AUTH"
+    return error_text(error)
+
+
 def error_text(error: Error) -> str:
-    """What the caller reads."""
+    """Return the text for any failed request."""
     match error:
         case StatementError():
             return _of_sqlite(error)
         case ParameterError() if error.message.startswith(_COUNT):
             return WRONG_COUNT
-        case NotAllowed():
-            return _NO_TRANSACTION if error.what.split()[0] in _BY_HAND else "not authorized: SQLITE_AUTH"
         case _:
             return without_paths(str(error))
 

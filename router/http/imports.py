@@ -25,6 +25,7 @@ from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered
+from raylite.router.http.error_text import query_error_text
 from raylite.router.http.guard import Guard, Rule, audited
 from raylite.router.http.jobs import Job, Kept, Spool
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
@@ -179,7 +180,7 @@ class Imports:
     async def _state(self, upload: Upload, job: Job[Applied], key: str) -> dict[str, object]:
         await job.wait()
         self._kept.touch(key)
-        problem = job.problem
+        problem = None if job.error is None else query_error_text(job.error)
         state: dict[str, object] = {
             "success": True,
             "type": "import",

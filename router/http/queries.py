@@ -10,12 +10,13 @@ from fastapi import Header
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raylite.policies.errors import Error
+from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
 from raylite.router.http.conversation import ROWS_AND_COLUMNS, Conversation, entries, weight
 from raylite.router.http.counts import Counts
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered, failed
+from raylite.router.http.error_text import Refused, query_error_text
 from raylite.router.http.guard import Rule
 from raylite.router.http.models import Account, Batch, Name, QueryResult, RawResult, Sql
 from raylite.router.http.ports import Authorizer, Databases, leave_to_query
@@ -78,6 +79,8 @@ class Queries:
         conversation = Conversation(target, session, may_write=may_write)
         try:
             asked = await unless_left(request, conversation.ask(groups))
+        except NotAllowed as error:
+            return failed(Refused(query_error_text(error)), _headers(conversation))
         except Error as error:
             return failed(error, _headers(conversation))
         statements = [one.statements[0] for one in groups]

@@ -207,6 +207,21 @@ def test_a_fetched_export_makes_room_on_the_disk(tmp_path: Path, monkeypatch: py
     served(tmp_path, case)
 
 
+def test_refused_export_says_why(tmp_path):
+    async def case(client):
+        await query(client, "CREATE VIRTUAL TABLE notes USING fts5(body)")
+        state = await exported(client)
+        assert state["status"] == "error"
+        assert "virtual table 'notes'" in state["error"]
+        refused = await client.post(
+            EXPORT.replace("export", "query"), {"sql": "PRAGMA journal_mode"}, content_type=JSON
+        )
+        assert code(refused) == (400, 7500)
+        assert refused.content["errors"][0]["message"] == "not authorized: SQLITE_AUTH"
+
+    served(tmp_path, case)
+
+
 def test_an_import_says_what_it_did(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         done = (await imported(client, FILE))["result"]
