@@ -283,6 +283,7 @@ def recover_system(
     wan: bool,
     cold: str,
     discarded: str,
+    retention_seconds: float = 0.0,
 ) -> Settings:
     """Starts a system that goes on with what cold storage holds of one of which nothing else is left.
 
@@ -295,8 +296,15 @@ def recover_system(
         nodes.set_aside([] if virtual else there, str(directory.path), discarded)
         there, held = disks_of(directory, virtual)
     recovery.begin(directory, place_of_cold(directory, cold), held.values())
-    patience = limits.RECOVERY_SECONDS
-    return start_system(directory, virtual, regions, wan=wan, cold=cold, patience=patience)
+    return start_system(
+        directory,
+        virtual,
+        regions,
+        wan=wan,
+        cold=cold,
+        retention_seconds=retention_seconds,
+        patience=limits.RECOVERY_SECONDS,
+    )
 
 
 def recovered(settings: Settings) -> tuple[Recovery, list[str]]:

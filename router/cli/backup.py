@@ -19,7 +19,7 @@ from raylite.actors.cold.store import Store
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
+from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention, primary_name
 from raylite.router.cli import cluster
 from raylite.router.cli.progress import moving
 from raylite.router.client import api
@@ -111,8 +111,11 @@ def _backed_up(name: str, one: Proven, late: str) -> BackedUp:
     return BackedUp(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
 
 
-def restore(place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool) -> cluster.Recovered:
+def restore(
+    place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
+) -> cluster.Recovered:
     """Copies the backup at `place` into the cold storage of an empty data directory, and starts a system on that."""
+    checked_retention(retention)  # before the long copy
     path = system.data_directory(data_dir)
     for store in (cold, place):
         data_format.check(path, store)
@@ -128,4 +131,4 @@ def restore(place: str, data_dir: Path | None, regions: str, cold: str, *, wan: 
         marker.read(source)
         with moving("Restoring the backup") as tell:
             copy(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
-    return cluster.recover(data_dir, regions, cold, "", wan=wan)
+    return cluster.recover(data_dir, regions, cold, "", wan=wan, retention=retention)

@@ -116,15 +116,17 @@ def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str,
     return facts
 
 
-def recover(data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool) -> Recovered:
+def recover(
+    data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
+) -> Recovered:
     """As `up`, of a system that is rebuilt from cold storage alone; says up to where, also of one that runs by now."""
-    path = system.data_directory(data_dir)
+    path, kept = system.data_directory(data_dir), checked_retention(retention)
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], places: Regions
     ) -> tuple[Recovery, list[str]]:
         settings = system.running_settings() or system.recover_system(
-            directory, virtual, places, wan=wan, cold=cold, discarded=discarded
+            directory, virtual, places, wan=wan, cold=cold, discarded=discarded, retention_seconds=kept
         )
         return system.recovered(settings)
 

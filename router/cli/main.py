@@ -73,6 +73,13 @@ regions_option = click.option(
     "[default: enam,weur,apac; with RAY_ADDRESS, the region labels of the nodes]",
 )
 wan_option = click.option("--wan", is_flag=True, help="Add realistic network delays between regions.")
+recovered_retention_option = click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="Days of history to keep. Repeat the original system's setting, because the new system deletes older "
+    "history from its cold storage.  [default: 30]",
+)
 
 
 class RootGroup(Group):
@@ -195,6 +202,7 @@ def up(
     help="The cold storage to rebuild from: a folder, or an s3://, gs:// or az:// URL.  "
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
+@recovered_retention_option
 @regions_option
 @wan_option
 @click.option(
@@ -216,6 +224,7 @@ def up(
 def recover(
     name: str,
     cold: str,
+    retention: float,
     regions: str,
     wan: bool,
     discarded: str,
@@ -230,7 +239,7 @@ def recover(
 
     With NAME, the command rebuilds one database that has lost three of its five followers, while raylite is
     running. It uses cold storage and the longest remaining log. Writes that are in neither are lost. --cold,
-    --regions, --wan and --discard-followers do not apply.
+    --retention, --regions, --wan and --discard-followers do not apply.
 
     The output shows the bookmark and the time up to which each database was rebuilt. See
     docs/operations/recovery.md.
@@ -238,11 +247,12 @@ def recover(
     if not name:
         if gone:
             raise click.UsageError("--gone requires the NAME of a database.")
-        output.recovered(cluster.recover(data_dir, regions, cold, discarded, wan=wan), as_json=as_json)
+        found = cluster.recover(data_dir, regions, cold, discarded, wan=wan, retention=retention)
+        output.recovered(found, as_json=as_json)
         return
-    if cold or regions or wan or discarded:
+    if cold or retention or regions or wan or discarded:
         raise click.UsageError(
-            "--cold, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
+            "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
         )
     with CliSession.joined(data_dir) as session:
         output.rebuilt(session.recover(name, gone.split(",") if gone else ()), as_json=as_json)
@@ -279,11 +289,14 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     help="The cold storage of the new system: a folder, or an s3://, gs:// or az:// URL.  "
     "[default: the folder `cold` in the data directory]",
 )
+@recovered_retention_option
 @regions_option
 @wan_option
 @data_option
 @json_option
-def restore(place: str, cold: str, regions: str, wan: bool, data_dir: Path | None, as_json: bool) -> None:
+def restore(
+    place: str, cold: str, retention: float, regions: str, wan: bool, data_dir: Path | None, as_json: bool
+) -> None:
     """Start a new system from a backup.
 
     The command copies the backup into the new system's cold storage and starts raylite with all databases of the
@@ -291,7 +304,7 @@ def restore(place: str, cold: str, regions: str, wan: bool, data_dir: Path | Non
 
     To return one database to an earlier state, use `raylite time-travel restore`.
     """
-    output.recovered(restored(place, data_dir, regions, cold, wan=wan), as_json=as_json)
+    output.recovered(restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json)
 
 
 @main.command(

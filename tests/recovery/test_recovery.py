@@ -73,7 +73,8 @@ def test_cold_storage_alone_has_all_that_was_uploaded_and_it_is_said_up_to_where
     verified: Any = raylite(directory, "verify", "shop")  # which uploads all that there is first
     catalogue_is_uploaded(directory)
     lose(directory, "cold")
-    recovered: Any = raylite(directory, "recover")
+    recovered: Any = raylite(directory, "recover", "--retention", "90")
+    assert DataDirectory(directory).retention(0) == 90 * 86_400
     catalogue, shop = recovered["databases"]
     assert (catalogue["name"], shop["name"], shop["problem"]) == ("_registry", "shop", "")
     assert shop["bookmark"] == verified["bookmark"]
@@ -103,11 +104,12 @@ def test_a_backup_starts_another_system_and_both_go_on(
         ("unused", ""),
     ]
     before = sorted(path for path in (directory / "cold").rglob("*") if "successors" in path.parts)
-    with pytest.raises(AssertionError, match="Restoring into a system that runs"):
+    with pytest.raises(AssertionError, match="Restoring into the data directory of a running system"):
         raylite(directory, "restore", str(place))
     assert before == sorted(path for path in (directory / "cold").rglob("*") if "successors" in path.parts)
-    raylite(other, "restore", str(place))
+    raylite(other, "restore", str(place), "--retention", "90")
     try:
+        assert DataDirectory(other).retention(0) == 90 * 86_400
         raylite(other, "execute", "shop", "--command", "INSERT INTO t VALUES (3)")
         raylite(directory, "execute", "shop", "--command", "INSERT INTO t VALUES (4)")
         assert (rows(directory), rows(other)) == ([1, 2, 4], [1, 2, 3])
