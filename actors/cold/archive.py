@@ -47,13 +47,14 @@ class Held(msgspec.Struct, frozen=True):
     def check_whole(self) -> None:
         """Raises `Corrupt` if there was more: nobody may take what is held for the newest state."""
         if self.gap:
-            reason = (
-                f"objects between {self.newest.bookmark} and {self.gap} are missing or corrupt. Restore "
-                "them from a backup if you have one. A database that is in use recovers without them "
-                "in about an hour. For any other database, you can delete that segment and all later "
-                "segments, which loses their writes, and try again"
+            raise Corrupt(
+                "cold storage",
+                names.folder(self.manifest.state.database_id),
+                f"objects between {self.newest.bookmark} and {self.gap} are missing or corrupt",
+                "Restore them from a backup if you have one. A database that is in use recovers without them in "
+                "about an hour. For any other database, you can delete that segment and all later segments, which "
+                "loses their writes, and try again.",
             )
-            raise Corrupt("cold storage", names.folder(self.manifest.state.database_id), reason)
 
     @property
     def last_us(self) -> int:

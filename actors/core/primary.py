@@ -137,6 +137,7 @@ class Queries:
         self.leased: list[Waiting] = []
         self._admitted = 0
         self._look_at = -math.inf
+        self._answering = 0
         self._over = False
 
     # Before they run
@@ -167,8 +168,9 @@ class Queries:
     def _look(self, now: float) -> None:
         """Raises if no query may run now, for want of followers."""
         voters, self._look_at = self._leader.voters, now
+        self._answering = voters.answering(now)
         if not voters.has_quorum(now):
-            raise self._no_quorum(voters.answering(now))
+            raise self._no_quorum()
         if self._leader.confirmation.unconfirmed and not voters.can_store(now):
             raise self._full()
         self._look_at = now + limits.QUORUM_LOOK_SECONDS
@@ -251,13 +253,13 @@ class Queries:
     def _unavailable(self) -> Unavailable | StorageFull:
         if self._over:
             return self._not_primary()
-        return self._full() if self._leader.voters.low else self._no_quorum(0)
+        return self._full() if self._leader.voters.low else self._no_quorum()
 
     def _not_primary(self) -> NotPrimary:
         return NotPrimary(self.name, self._leader.epoch)
 
-    def _no_quorum(self, answering: int) -> NoQuorum:
-        return NoQuorum(self.name, answering, majority(len(self._leader.members.current)))
+    def _no_quorum(self) -> NoQuorum:
+        return NoQuorum(self.name, self._answering, majority(len(self._leader.members.current)))
 
     def _full(self) -> StorageFull:
         names = ", ".join(self._leader.voters.low)

@@ -1,7 +1,7 @@
 """Takes whole files from drivers: spooled on the primary's disk, then applied in one transaction.
 
 The entry of an import travels to followers and replicas like that of any other transaction, of whatever size. While it
-is made the database's thread does nothing else: other queries of the primary wait, replicas answer theirs.
+is made the database's thread does nothing else: writes wait, and reads use other connections.
 """
 
 from __future__ import annotations

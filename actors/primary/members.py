@@ -124,7 +124,10 @@ class Replacing:
             self._passed_over.add(newcomer.follower)
         name = wanted or await self._choose(leader, gone)
         if not name:
-            return f"no spare follower is available to replace {gone.follower}. Add a node to the cluster"
+            return (
+                f"no spare follower is available to replace {gone.follower}. A spare must respond, have free disk "
+                "space and accept this database's log. Check the other followers with `raylite status`, or add a node"
+            )
         try:
             reply = await self._ask(name, m.Join(leader.database))
         except Error:

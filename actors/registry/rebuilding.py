@@ -207,8 +207,8 @@ class Rebuilding:
             raise Corrupt(
                 "cold storage",
                 entry.name,
-                f"the database could not be rebuilt: {entry.rebuilt.problem.removesuffix('.')}. "
-                f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`",
+                f"the database could not be rebuilt: {entry.rebuilt.problem.removesuffix('.')}",
+                f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
         await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)
 

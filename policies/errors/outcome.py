@@ -92,11 +92,12 @@ class Corrupt(Error):
     """
 
     outcome = "raylite did not use the corrupt data."
-    advice = "Run `raylite status` to see what needs repair."
+    advice = "See docs/operations/recovery.md if the error persists."
 
-    def __init__(self, what: str, where: str, reason: str) -> None:
+    def __init__(self, what: str, where: str, reason: str, advice: str = "") -> None:
         super().__init__(what, where, reason)
         self.what, self.where, self.reason = what, where, reason
+        self._advise(advice)
 
     def _describe(self) -> str:
         return f"corrupt data in {self.what} ({self.where}): {self.reason}"

@@ -30,6 +30,8 @@ class NoQuorum(Unavailable):
         self.database, self.answering, self.needed = database, answering, needed
 
     def _describe(self) -> str:
+        if self.answering >= self.needed:
+            return f"database {self.database!r} has no quorum: fewer than {self.needed} followers responded in time"
         return (
             f"database {self.database!r} has no quorum: it needs {self.needed} durability followers "
             f"and can reach {self.answering}"
@@ -81,7 +83,7 @@ class KeyForgotten(Unavailable):
     The client handles this error: it resends a first attempt, and raises `OutcomeUnknown` for a retry.
 
     Attributes:
-        database: The database's name.
+        database: The database.
     """
 
     outcome = "This attempt was not run."
@@ -92,7 +94,7 @@ class KeyForgotten(Unavailable):
         self.database = database
 
     def _describe(self) -> str:
-        return f"database {self.database!r} can no longer check whether this write is a duplicate of an earlier one"
+        return f"{self.database}: the primary can no longer check whether this write duplicates an earlier attempt"
 
 
 class Overloaded(Unavailable):

@@ -48,7 +48,8 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         now_us,
         expires_us,
     )
-    await handles.call(REGISTRY, "add_token", token)
+    with handles.changing(f"token {name!r}"):
+        await handles.call(REGISTRY, "add_token", token)
     return token, text_of(token.token_id, secret)
 
 
@@ -60,4 +61,5 @@ async def all_tokens() -> list[Token]:
 
 async def revoke(name: str) -> None:
     """Ends the token of this name, in all gateways within a moment; raises `NotAllowed` if there is none."""
-    await handles.call(REGISTRY, "revoke_token", name)
+    with handles.changing(f"token {name!r}"):
+        await handles.call(REGISTRY, "revoke_token", name)

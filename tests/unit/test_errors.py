@@ -137,6 +137,7 @@ def test_a_refusal_for_want_of_a_quorum_has_the_numbers_and_the_next_step() -> N
     text = str(NoQuorum("shop", 2, 3))
     assert "needs 3 durability followers and can reach 2" in text
     assert "raylite status" in text
+    assert "responded in time" in str(NoQuorum("shop", 5, 3))
 
 
 @each
