@@ -16,11 +16,15 @@ _COPIES: Final = "primary, replica"
 _LATENCY: Final = "latency of successful queries, from arrival to response, including the quorum wait"
 
 METRICS: Final = {
-    "raylite_queries_total": Described(_COPIES, "Queries that ran, including those that failed as invalid."),
-    "raylite_errors_total": Described(_COPIES, "Queries that failed as invalid, such as for a SQL error."),
+    "raylite_queries_total": Described(
+        _COPIES, "Queries that succeeded, plus those in `raylite_errors_total`."
+    ),
+    "raylite_errors_total": Described(
+        _COPIES, "Queries that failed because of the request, such as a SQL error."
+    ),
     "raylite_refused_total": Described(
         _COPIES,
-        "Attempts that could not run or have an unknown outcome. Not part of `raylite_queries_total`.",
+        "Query attempts that failed for any other reason, such as overload or a lost quorum.",
     ),
     "raylite_rows_read_total": Described(_COPIES, "Estimated rows read. The count can differ from D1's."),
     "raylite_rows_written_total": Described(
