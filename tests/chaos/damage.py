@@ -1,4 +1,4 @@
-"""Flips single bits in files of actors that are down, where the protocol promises to survive it (docs/faults.md)."""
+"""Flips single bits in files of actors that are down, where the protocol promises to survive it."""
 
 from __future__ import annotations
 

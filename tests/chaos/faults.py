@@ -1,6 +1,6 @@
 """What a campaign does to actors, as its seed says: to their processes, streams, disks, clocks and files.
 
-docs/faults.md says how much of each at once, and why not more.
+docs/internals/testing.md says how much of each at once, and why not more.
 """
 
 from __future__ import annotations
@@ -256,7 +256,10 @@ class Faults:
         actors = (*FOLLOWERS, self._setting.primary, "registry")
         found = await asyncio.gather(*map(_status_of, actors))
         problems = [problem for one in found if one is not None for problem in one.problems]
-        lost = any("given up" in one or "holds this database no more" in one for one in problems)
+        lost = any(
+            "discarded its corrupt log" in one or "has lost its log of this database" in one
+            for one in problems
+        )
         return None not in found and not lost
 
     async def _flip_object(self, chance: random.Random) -> None:
@@ -275,7 +278,7 @@ class Faults:
             verified: Verified = await handles.call(
                 self._setting.primary, "verify", self._setting.database_id, seconds=seconds
             )
-            wrong = [one for one in verified.problems if not one.startswith("cold storage is damaged at")]
+            wrong = [one for one in verified.problems if not one.startswith("corrupt data in")]
             self.wrong += [f"a flipped bit in {path} was believed: {one}" for one in wrong]
             self.counts["flip cold storage, noticed"] += bool(verified.problems)
         await asyncio.sleep(seconds)

@@ -13,7 +13,7 @@ class WrongClocks(Machine):
     """The real machine but for its clocks.
 
     The clock of leases never jumps or goes back, for the protocol counts on that: it only has another rate for a
-    while. Of two clocks the rates may differ by less than a tenth (docs/GUARANTEES.md).
+    while. Of two clocks the rates may differ by less than a tenth (docs/guarantees.md).
     """
 
     def __init__(self, world: World) -> None:

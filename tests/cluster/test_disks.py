@@ -89,9 +89,9 @@ def test_followers_without_room(database: raylite.Database, disks: list[SmallMou
         for index in range(2):
             await fill(disks[index], index)
             await writers.acknowledges_after(time.monotonic(), 10)
-        await says(primary, "follower:1 has no room left on its disk")
+        await says(primary, "follower:1 has no space left on its disk")
         await fill(disks[2], 2)
-        await says(primary, "follower:2 has no room left on its disk")
+        await says(primary, "follower:2 has no space left on its disk")
         began = time.monotonic()
         with pytest.raises(StorageFull, match="follower:0, follower:1, follower:2"):
             await here.prepare("INSERT INTO t VALUES (-1, -1)").run()
@@ -178,7 +178,7 @@ def test_flipped_bits_in_a_journal(database: raylite.Database, disks: list[Small
     async def case() -> None:
         here = await raylite.connect_async(database.name)
         await says("follower:3", entry.database_id)
-        await says(primary, "follower:3 holds this database no more")
+        await says(primary, "follower:3 has lost its log of this database")
         await here.prepare("INSERT INTO t VALUES (2, 2)").run()
         await is_well(primary)
         other = await raylite.connect_async("untouched", create=True)
@@ -208,7 +208,7 @@ def test_a_follower_that_lost_its_disk_joins_anew(
                 path.unlink()
 
     async def case(here: raylite.AsyncDatabase, writers: Writers) -> None:
-        await says(f"primary:{here.name}", "follower:4 holds this database no more")
+        await says(f"primary:{here.name}", "follower:4 has lost its log of this database")
         await is_well(f"primary:{here.name}")
         stopped = [await send(f"follower:{index}", signal.SIGSTOP) for index in (0, 1)]
         try:
@@ -232,7 +232,7 @@ def test_a_damaged_follower_is_asked_for_nothing(database: raylite.Database, dis
     async def case() -> None:
         here = await raylite.connect_async(database.name)
         for index in (3, 4):
-            await says(f"primary:{database.name}", f"follower:{index} holds this database no more")
+            await says(f"primary:{database.name}", f"follower:{index} has lost its log of this database")
         for actor in (f"primary:{database.name}", f"replica:{database.name}:weur"):
             await send(actor, signal.SIGKILL)
         await reads(here, "SELECT a FROM marked", "another text of its own")

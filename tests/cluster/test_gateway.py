@@ -211,7 +211,7 @@ def test_a_gateway_that_ends_first_answers_what_it_has_begun(
 
 def test_a_port_that_is_taken_is_refused_and_leaves_no_actor(served: Served) -> None:
     async def case(taken: int) -> None:
-        with pytest.raises(NotAllowed, match="Another gateway"):
+        with pytest.raises(NotAllowed, match="a second gateway with different settings"):
             await gateway.serve(msgspec.structs.replace(served.listen, region="apac"))
         assert await gateway.serve(served.listen) == [served.url]
         with pytest.raises(Unreachable, match="cannot listen"):

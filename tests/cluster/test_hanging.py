@@ -16,7 +16,7 @@ from raylite.actors.cluster import handles, ray_actors
 from raylite.router.client.background import background
 
 REGISTRY_BACK_SECONDS = 30
-"""So long after the registry hangs a database can be created again, at the latest (docs/operations.md)."""
+"""So long after the registry hangs a database can be created again, at the latest (docs/operations/failures.md)."""
 
 
 def wake(pid: int) -> None:

@@ -112,7 +112,7 @@ def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_re
         print(f"writes {time.monotonic() - moment:.1f} s after the primary's node was lost")
         background.run(until(partial(status_says, cluster, 1, [journals[lost]]), 45))
         assert {NODES[cluster.where("primary:shop")], NODES[lost]} == {"weur"}
-        with pytest.raises(raylite.Error, match="4 of 5"):
+        with pytest.raises(raylite.Error, match=r"needs 5 followers .* found only 4"):
             background.run(handles.call("registry", "create", "more", "", "enam", "auto", seconds=30))
         cluster.add(lost)
         background.run(until(lambda: tolerates(2), 45))

@@ -104,15 +104,15 @@ def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: Py
 
 def test_what_cannot_be_cut_or_typed_is_refused_before_a_row_is_read(shop: Database) -> None:
     shop.exec("INSERT INTO t VALUES (1, 'x', 'x'), (2, 3, 'y'), (3, 9e999, 'z')")
-    with pytest.raises(ParameterError, match="several types, integer and text: CAST"):
+    with pytest.raises(ParameterError, match=r"several types \(integer and text\).*Use CAST"):
         plan(shop, "SELECT a, b FROM t WHERE a < 3", [], 2, "", REGIONS)
-    with pytest.raises(ParameterError, match="no column whose values are all finite numbers"):
+    with pytest.raises(ParameterError, match="no column that contains only finite numbers"):
         plan(shop, "SELECT c FROM t", [], 2, "", REGIONS)
-    with pytest.raises(ParameterError, match=r"b is no column .* those are a"):
+    with pytest.raises(ParameterError, match=r"no column 'b' that .* these columns: a\."):
         plan(shop, "SELECT a, CAST(b AS REAL) AS b FROM t", [], 2, "b", REGIONS)
-    with pytest.raises(ParameterError, match="from 1 to"):
+    with pytest.raises(ParameterError, match="between 1 and 10,000"):
         plan(shop, "SELECT a FROM t", [], 0, "", REGIONS)
-    with pytest.raises(ParameterError, match="b has reals, and integers that no real is exactly"):
+    with pytest.raises(ParameterError, match="'b' mixes REAL values with integers that are too large"):
         plan(shop, f"SELECT 0.5 AS b UNION SELECT {2**60} UNION SELECT 1e300", [], 2, "", REGIONS)
 
 

@@ -132,9 +132,9 @@ def test_what_is_over_takes_no_more(shop: Database) -> None:
     with shop.transaction() as tx:
         take(tx)
         tx.commit()
-        with pytest.raises(ParameterError, match="has ended"):
+        with pytest.raises(ParameterError, match="cannot be used after its commit or rollback"):
             take(tx)
-        with pytest.raises(ParameterError, match="has ended"):
+        with pytest.raises(ParameterError, match="cannot be used after its commit or rollback"):
             tx.commit()
     assert left(shop) == 4
 

@@ -1,8 +1,8 @@
 """A large system: many nodes, regions and databases, in raylite's own tables and code, without processes or disks.
 
 It shows what grows with the number of databases: the catalogue, routing, and what follows when a region is lost, in
-virtual time. What a process needs to start is given, as it was measured. Run it as `just scale`; docs/scale.md says
-what it showed.
+virtual time. What a process needs to start is given, as it was measured. Run it as `just scale`.
+See docs/internals/testing.md for the limits that it finds.
 """
 
 from __future__ import annotations

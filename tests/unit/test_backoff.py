@@ -30,7 +30,7 @@ def test_waits_never_shrink_from_one_failure_to_the_next(attempt: int, jitter: f
 
 def test_waits_that_cannot_grow_are_refused() -> None:
     for first, most in ((0.0, 1.0), (2.0, 1.0), (-1.0, 1.0)):
-        with pytest.raises(ValueError, match="do not grow"):
+        with pytest.raises(ValueError, match="must be positive"):
             Backoff(first, most)
 
 

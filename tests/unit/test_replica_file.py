@@ -142,7 +142,7 @@ def test_an_entry_that_does_not_follow_is_refused(copy: Copy, primary: Primary) 
 def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
     page = [(3, bytes(PAGE_SIZE))]
     beyond = cut_into_pieces(origin(DATABASE), page, epoch=1, database_pages=2, per_piece=1)
-    with pytest.raises(Corrupt, match="not of 2"):
+    with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         copy.append(beyond)
     with pytest.raises(Corrupt):
         copy.append(primary.entries[0])

@@ -11,10 +11,10 @@ def _marks(count: int) -> str:
     return "SELECT " + " + ".join("?" for _ in range(count))
 
 
-_BUILD: Final = "functions and modules of a build that D1 has not are refused by name, or there"
-_EARLIER: Final = "SQLite counts the values of each statement by itself, and D1 says which may have some"
-_OBJECT: Final = "no client sends an object, or an array of anything but bytes"
-_NUMBER: Final = "no client sends a number that no double can be"
+_BUILD: Final = "raylite's SQLite build has different functions and modules"
+_EARLIER: Final = "Both systems reject the request, with different error messages"
+_OBJECT: Final = "raylite rejects the value, whereas D1 converts it"
+_NUMBER: Final = "raylite rejects a number that does not fit in a 64-bit float"
 _CALLS: Final = """
 abs(-1) acos(1) acosh(1) asin(1) asinh(0) atan(0) atan2(0,1) atanh(0) ceil(1.5) ceiling(1.5) char(65,66)
 coalesce(null,1) concat('a',2) concat_ws('-',1,2) cos(0) cosh(0) degrees(pi()) exp(0) floor(1.5) format('%d',1)

@@ -15,9 +15,9 @@ def _each(template: str, names: str) -> list[Request]:
     return [rows(template.format(name)) for name in names.split()]
 
 
-_STAT4: Final = "raylite's SQLite keeps sqlite_stat4, too"
-_RENAME: Final = "SQLite tells nobody the new name before it is done"
-_RESET: Final = "D1 starts the object anew, which forgets last_row_id, and says so; raylite rolls back"
+_STAT4: Final = "raylite also creates the sqlite_stat4 table"
+_RENAME: Final = "raylite accepts the name, because SQLite's authorizer does not receive it"
+_RESET: Final = "D1 resets its Durable Object and last_row_id, whereas raylite only rolls back"
 _LONG: Final = "x" * 100_000
 
 PRAGMAS: Final = [

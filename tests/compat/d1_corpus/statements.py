@@ -6,8 +6,8 @@ from typing import Final
 
 from tests.compat.d1_corpus.request import batch, rows, run
 
-_BUILD: Final = "functions and modules of a build that D1 has not are refused by name, or there"
-_FTS5: Final = "FTS5's own tables count otherwise in a newer SQLite"
+_BUILD: Final = "raylite's SQLite build has different functions and modules"
+_FTS5: Final = "raylite's newer SQLite reports a different number of changes"
 WRITES: Final = [
     rows(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE, n CHECK (n < 100), m TEXT NOT NULL DEFAULT 'm')"

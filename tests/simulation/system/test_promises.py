@@ -995,7 +995,7 @@ def test_nothing_older_passes_for_the_newest_state_while_cold_storage_misses_a_p
         for work in (
             databases["shop"].restore(just_now), call("undelete", "deleted"), call("recover", "lost", ()),
         ):  # fmt: skip
-            with pytest.raises(Corrupt, match="missing or damaged"):
+            with pytest.raises(Corrupt, match="missing or corrupt"):
                 await work
         assert await rows(databases["shop"]) == [*range(5)]
         system.bucket.objects.update(missing)
@@ -1050,7 +1050,7 @@ def test_a_silent_follower_is_waited_for_which_may_alone_have_what_was_acknowled
         await asyncio.sleep(3)
         system.bucket.error = None
         recover = partial(driver.around.call, REGISTRY, "recover", "shop", (), seconds=90.0)
-        with pytest.raises(NotAllowed, match=f"while {longer} may hold acknowledged writes"):
+        with pytest.raises(NotAllowed, match=rf"do not respond \({longer}\)"):
             await recover()
         system.power_on(system.actors[longer].node.name)
         await asyncio.sleep(5)
@@ -1275,7 +1275,7 @@ def test_a_database_whose_making_was_cut_before_it_had_a_log_is_not_taken_for_lo
         with contextlib.suppress(Error):
             await driver.around.call(REGISTRY, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY].service not in (None, registry))
-        with pytest.raises(NotAllowed, match="opens by itself"):
+        with pytest.raises(NotAllowed, match="opens without a recovery"):
             await driver.around.call(REGISTRY, "recover", "shop", (), seconds=60.0)
         database = await prepared(driver, "shop")
         await insert(database, 1)

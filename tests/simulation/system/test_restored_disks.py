@@ -152,7 +152,7 @@ def test_database_stays_closed_while_a_confirmed_entry_is_missing(evidence):
     async def case(shop):
         late = await shop.restore_one_disk(evidence=evidence)
         await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
-        assert "not opening, to prevent data loss" in await shop.problems()
+        assert "stays closed to prevent data loss" in await shop.problems()
         shop.start(late[:1])
         assert await rows(shop.db) == list(range(1, 12))
 
@@ -171,7 +171,7 @@ def test_closed_database_is_not_moved_away_from_the_only_evidence():
         for _ in range(4):  # each attempt reports the primary as missing for 30 s
             with pytest.raises(Error):
                 await rows(shop.db)
-        assert "not opening, to prevent data loss" in await shop.problems()
+        assert "stays closed to prevent data loss" in await shop.problems()
         shop.start(late[:1])
         assert await rows(shop.db) == list(range(1, 12))
 
@@ -184,7 +184,7 @@ def test_operator_can_open_a_database_without_a_confirmed_entry():
         await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
         done = await shop.resolve()
         assert "accepted the loss" in done
-        assert "left cold storage alone" in done
+        assert "did not change cold storage" in done
         assert await rows(shop.db) == [1]
         await shop.resolve(take=True)
         assert not (await shop.db.verify()).problems
@@ -285,8 +285,8 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
             await insert_many(shop.db, range(100, 103))
             shop.system.actors[PRIMARY].service.archiving._uploader.gap.set()  # asks for a snapshot
             await asyncio.sleep(12)
-            assert "this log never had it" in await shop.problems()
-            assert "deleted databases stay in cold storage" in await shop.problems(REGISTRY)
+            assert "is not in this database's history" in await shop.problems()
+            assert "conflicting history of the catalogue" in await shop.problems(REGISTRY)
         assert shop.objects() == objects
         assert not swept
 
@@ -313,11 +313,11 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
         await insert(shop.db, 2)
         await asyncio.sleep(5)
         assert await shop.replica_rows() == [1, 2]
-        assert "this log never had it" in await shop.problems()
+        assert "is not in this database's history" in await shop.problems()
         assert not shop.system.crashes
 
         for name in ("_registry", "shop"):
-            assert "took cold storage over" in await shop.resolve(name, take=True)
+            assert "resumed uploads to cold storage" in await shop.resolve(name, take=True)
         await insert(shop.db, 3)
         assert not (await shop.db.verify()).problems
         assert not await shop.problems()
@@ -335,7 +335,7 @@ def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_
         entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty()
         Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
         await insert(shop.db, 2)
-        with pytest.raises(Unreachable, match="this log never had it"):
+        with pytest.raises(Unreachable, match="is not in this database's history"):
             await shop.driver.around.call(PRIMARY, "flush")
 
     simulate(case)

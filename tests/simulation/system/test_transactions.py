@@ -107,13 +107,13 @@ def test_one_that_is_idle_for_long_ends_and_its_caller_hears_why() -> None:
         tx = database.transaction()
         await tx.prepare(INSERT).bind(1).run()
         assert limits.TRANSACTION_IDLE_SECONDS - 1 < await took(insert(database, 2)) < limits.QUERY_SECONDS
-        with pytest.raises(TransactionLost, match="asked nothing for 10 s"):
+        with pytest.raises(TransactionLost, match="was idle for 10 s"):
             await tx.commit()
         tx = database.transaction()
         for _ in range(20):
             await tx.prepare(INSERT).bind(1).run()
             await asyncio.sleep(3)
-        with pytest.raises(TransactionLost, match="was open for 60 s"):
+        with pytest.raises(TransactionLost, match="reached the time limit of 60 s"):
             await tx.prepare(INSERT).bind(1).run()
         assert await rows(database) == [2]
 
