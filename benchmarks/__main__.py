@@ -14,7 +14,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -28,6 +27,7 @@ from rich.table import Table
 
 import raylite
 from benchmarks.peers import TEXT, Once, Peer, running
+from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.router.client import api
 from raylite.router.client.background import background
@@ -54,7 +54,7 @@ class Bare:
 class Raylite:
     """This system, as the others are asked."""
 
-    setup = "flushed by three of five followers"
+    setup = "flushed by 3 of 5 followers"
 
     def __init__(self, database: raylite.AsyncDatabase, name: str = "raylite") -> None:
         self.name, self._database = name, database
@@ -172,8 +172,10 @@ def sync_ms(folder: Path) -> float:
     return statistics.median(taken)
 
 
-async def measure(console: Console, folder: Path, peers: Sequence[Peer]) -> list[Turns]:
-    """Runs everything and prints it."""
+async def measure(
+    console: Console, folder: Path, peers: Sequence[Peer]
+) -> tuple[list[Turns], dict[str, float]]:
+    """Run and print everything. Return the comparison and the bulk figures."""
     stream = await raylite.connect_async("bench", create=True)
     await stream.exec("CREATE TABLE IF NOT EXISTS t (a INTEGER, b TEXT)")
     entry = await handles.call("registry", "lookup", "bench")
@@ -196,14 +198,14 @@ async def measure(console: Console, folder: Path, peers: Sequence[Peer]) -> list
             table.add_row(what, way, f"{taken:.3f}", f"{limits[way]:.3f}", f"{taken / limits[way]:.1f}")
     console.print(table)
     distant = Runtime(msgspec.structs.replace(settings, data_dir=str(folder / "another-node")))
-    by_call = Raylite(await distant.open(entry, own_region(settings)), "raylite, from another node")
+    by_call = Raylite(await distant.open(entry, own_region(settings)), "raylite, remote reads")
     found = await in_turns([Raylite(stream), by_call, *peers])
     show_turns(console, found)
-    await _rows(console, stream, folder)
+    bulk = await _rows(console, stream, folder)
     await _shares(console, stream, folder, limits["stream"])
     for runtime in (plain, streaming, distant):
         await runtime.close()
-    return found
+    return found, bulk
 
 
 class Turns(msgspec.Struct):
@@ -297,7 +299,7 @@ def _range(figures: Sequence[float]) -> str:
     return f"{statistics.median(figures):.{digits}f}\n{low:.{digits}f}-{high:.{digits}f}"
 
 
-async def _rows(console: Console, database: raylite.AsyncDatabase, folder: Path) -> None:
+async def _rows(console: Console, database: raylite.AsyncDatabase, folder: Path) -> dict[str, float]:
     """Many rows written in transactions of some, and read whole, beside SQLite in one process without a copy."""
     alone = apsw.Connection(str(folder / "sqlite"))
     alone.execute("PRAGMA journal_mode=WAL")
@@ -331,6 +333,7 @@ async def _rows(console: Console, database: raylite.AsyncDatabase, folder: Path)
         f"{ROWS} rows, {AT_ONCE} a transaction: {writes:.2f} of SQLite's speed in one process; read whole in one "
         f"answer: {reads_whole:.2f}"
     )
+    return {"rows": ROWS, "rows_per_call": AT_ONCE, "write_ratio": writes, "read_ratio": reads_whole}
 
 
 async def _shares(console: Console, database: raylite.AsyncDatabase, folder: Path, ping_ms: float) -> None:
@@ -351,8 +354,7 @@ async def _shares(console: Console, database: raylite.AsyncDatabase, folder: Pat
 def main() -> None:
     """Measures on a system of its own."""
     parser = argparse.ArgumentParser(prog="just bench", description=__doc__)
-    parser.add_argument("--json", type=Path, help="write what the systems did in turns here as well")
-    given, console = parser.parse_args(), Console()
+    recorder, console = Recorder("bench", parser), Console()
     machine = f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, Python {sys.version.split()[0]}"
     console.print(machine)
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as made:
@@ -361,13 +363,11 @@ def main() -> None:
         with running(folder) as peers:
             raylite.init(data_dir=folder / "raylite")
             try:
-                found = background.run(measure(console, folder, peers), seconds=None)
+                found, bulk = background.run(measure(console, folder, peers), seconds=None)
             finally:
                 raylite.shutdown()
     console.print(f"load at the end {os.getloadavg()[0]:.1f}")
-    if given.json is not None:
-        result = {"date": datetime.now(UTC).date().isoformat(), "machine": machine, "systems": found}
-        given.json.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+    recorder.save(rounds=ROUNDS, sessions=SESSIONS, systems=found, bulk=bulk)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import time
 from rich.console import Console
 
 import raylite
+from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.policies.status import ActorStatus
 from raylite.router.client.background import background
@@ -40,7 +41,8 @@ def main() -> None:
     """Measures on a system of its own."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=20)
-    kills: int = parser.parse_args().kills
+    recorder = Recorder("failover", parser)
+    kills: int = recorder.arguments.kills
     console = Console()
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
@@ -56,6 +58,7 @@ def main() -> None:
         f"{kills} kills: median {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s; "
         f"load at the end {os.getloadavg()[0]:.1f}"
     )
+    recorder.save(pause_seconds=pauses)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from pathlib import Path
 from rich.console import Console
 
 import raylite
+from benchmarks.record import Recorder
 
 ROW_BYTES = 400
 CALM_SECONDS = 4.0
@@ -68,8 +69,8 @@ def total(database: raylite.Database) -> int:
     return int(str(rows[0][0]))
 
 
-def fork(parent: raylite.Database, name: str, copied: float) -> None:
-    """Forks it, prints how long that took, and sees that both go on by themselves."""
+def fork(parent: raylite.Database, name: str, copied: float) -> float:
+    """Fork the parent and check that both are independent. Return the seconds until the fork was read in full."""
     rows = total(parent)
     forks: list[raylite.Database] = []
     made = seconds(lambda: forks.append(parent.fork(name)))
@@ -80,9 +81,10 @@ def fork(parent: raylite.Database, name: str, copied: float) -> None:
         f"{name}: made after {made:.1f} s, read whole after {answered:.1f} s, written to after {written:.1f} s; "
         f"{answered / copied:.1f} times a copy"
     )
+    return answered
 
 
-def measure(folder: Path, megabytes: int, forks: int) -> None:
+def measure(folder: Path, megabytes: int, forks: int) -> dict[str, object]:
     """Prints each figure as it is known."""
     file = folder / "parent.db"
     make_file(file, megabytes)
@@ -91,9 +93,11 @@ def measure(folder: Path, megabytes: int, forks: int) -> None:
     parent = raylite.connect("bench", create=True)
     console.print(f"imported after {seconds(lambda: parent.import_file(file, timeout=LIMIT_SECONDS)):.1f} s")
     console.print(f"in cold storage after {seconds(lambda: until_held(parent)):.1f} s more")
+    taken = []
     for number in range(forks):
         until_calm()
-        fork(parent, f"fork-{number}", copied)
+        taken.append(fork(parent, f"fork-{number}", copied))
+    return {"megabytes": file.stat().st_size / 1e6, "copy_seconds": copied, "fork_seconds": taken}
 
 
 def until_held(database: raylite.Database) -> None:
@@ -136,13 +140,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=1000)
     parser.add_argument("--forks", type=int, default=3)
-    chosen = parser.parse_args()
+    recorder = Recorder("fork", parser)
+    chosen = recorder.arguments
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         (Path(folder) / "data").mkdir()
         raylite.init(data_dir=str(Path(folder) / "data"))
         try:
-            measure(Path(folder), chosen.megabytes, chosen.forks)
+            recorder.save(**measure(Path(folder), chosen.megabytes, chosen.forks))
         finally:
             raylite.shutdown()
     console.print(f"load at the end {os.getloadavg()[0]:.1f}")

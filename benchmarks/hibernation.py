@@ -19,6 +19,7 @@ from pathlib import Path
 from rich.console import Console
 
 import raylite
+from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.policies.status import Overview
 from raylite.router.cli.cluster import descendants
@@ -93,15 +94,15 @@ def _private_bytes(pid: int) -> int:
     return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
 
 
-def measure(folder: Path, databases: int, used: int, active: int, wakes: int) -> None:
+def measure(folder: Path, databases: int, used: int, active: int, wakes: int) -> dict[str, object]:
     """Prints each figure as it is known."""
-    say(folder, "nothing yet")
+    empty = say(folder, "nothing yet")
     numbers = range(databases)
     began = time.monotonic()
     background.run(each(numbers, 8, create), seconds=None)
     seconds = time.monotonic() - began
     console.print(f"{databases} databases made in {seconds:.0f} s, {1000 * seconds / databases:.1f} ms each")
-    say(folder, "all asleep, never used")
+    asleep = say(folder, "all asleep, never used")
     began = time.monotonic()
     chosen = random.sample(numbers, used)
     background.run(each(chosen, active, use), seconds=None)
@@ -114,12 +115,20 @@ def measure(folder: Path, databases: int, used: int, active: int, wakes: int) ->
         f"first query of a database that is asleep, {wakes} times: p50 {statistics.median(ordered):.2f} s, "
         f"p99 {ordered[min(wakes - 1, int(0.99 * wakes))]:.2f} s; load {os.getloadavg()[0]:.1f}"
     )
+    return {
+        "databases": databases,
+        "create_ms": 1000 * seconds / databases,
+        "empty": empty,
+        "hibernating": asleep,
+        "wake_seconds": times,
+    }
 
 
-def say(folder: Path, when: str) -> None:
-    """What the system takes now."""
+def say(folder: Path, when: str) -> dict[str, float]:
+    """Print and return the resources that the system uses now."""
     processes, memory, files = footprint(folder)
     console.print(f"{when}: {processes} processes, {memory:.0f} MB of memory, {files:.0f} MB of files")
+    return {"processes": processes, "memory_mb": memory, "files_mb": files}
 
 
 def main() -> None:
@@ -129,12 +138,13 @@ def main() -> None:
     parser.add_argument("--used", type=int, default=200, help="how many are used once")
     parser.add_argument("--active", type=int, default=50, help="how many are used at a time")
     parser.add_argument("--wakes", type=int, default=100)
-    chosen = parser.parse_args()
+    recorder = Recorder("hibernation", parser)
+    chosen = recorder.arguments
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS)
         try:
-            measure(Path(folder), chosen.databases, chosen.used, chosen.active, chosen.wakes)
+            recorder.save(**measure(Path(folder), chosen.databases, chosen.used, chosen.active, chosen.wakes))
         finally:
             raylite.shutdown()
 

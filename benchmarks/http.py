@@ -17,8 +17,9 @@ from tests.compat.d1_corpus.record import DATABASE, PORT, reference
 from tests.compat.d1_corpus.request import Request, rows, run
 
 import raylite
-from benchmarks.__main__ import in_turns, show_turns
+from benchmarks.__main__ import ROUNDS, Turns, in_turns, show_turns
 from benchmarks.peers import TEXT, Once, free_ports
+from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import Listen
 from raylite.router.client.background import background
 from raylite.router.gateway import gateway
@@ -74,19 +75,21 @@ class Http:
         return ask
 
 
-async def measure(console: Console, port: int) -> None:
+async def measure(console: Console, port: int) -> list[Turns]:
     """Runs everything and prints it."""
     await raylite.connect_async("bench", create=True)
     (base,) = await gateway.serve(Listen("127.0.0.1", port, "", insecure=True))
     url = f"{base}/d1/bench"
     both = [
-        Http("raylite", "flushed by three of five followers", url),
-        Http("D1 in workerd", "in one process's files, not flushed", f"http://127.0.0.1:{PORT}"),
+        Http("raylite", "flushed by 3 of 5 followers", url),
+        Http("D1 in workerd", "written to one local file, not flushed", f"http://127.0.0.1:{PORT}"),
     ]
     for one in both:
         await one.begin()
-    show_turns(console, await in_turns(both, SESSIONS), SESSIONS)
+    found = await in_turns(both, SESSIONS)
+    show_turns(console, found, SESSIONS)
     await gateway.stop(port)
+    return found
 
 
 def main() -> None:
@@ -95,7 +98,8 @@ def main() -> None:
     parser.add_argument(
         "--workerd", type=Path, default=WORKERD, help="its program; `just compat` installs it"
     )
-    given, console = parser.parse_args(), Console()
+    recorder, console = Recorder("bench-http", parser), Console()
+    given = recorder.arguments
     if not given.workerd.exists():
         sys.exit(f"{given.workerd} is not there: `just compat` installs it")
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, Python {sys.version.split()[0]}")
@@ -105,9 +109,10 @@ def main() -> None:
     ):
         raylite.init(data_dir=folder)
         try:
-            background.run(measure(console, *free_ports(1)), seconds=None)
+            found = background.run(measure(console, *free_ports(1)), seconds=None)
         finally:
             raylite.shutdown()
+    recorder.save(rounds=ROUNDS, sessions=SESSIONS, systems=found)
 
 
 if __name__ == "__main__":

@@ -27,6 +27,7 @@ from rich.table import Table
 
 import raylite
 from benchmarks.fork import busy_share, seconds, until_calm, until_held
+from benchmarks.record import Recorder
 from raylite import dbapi
 
 SQL = "SELECT * FROM t"
@@ -83,7 +84,7 @@ def ways(path: Path, parallelism: list[int]) -> dict[str, Read]:
     }
 
 
-def measure(path: Path, rows: int, rounds: int, parallelism: list[int]) -> None:
+def measure(path: Path, rows: int, rounds: int, parallelism: list[int]) -> dict[str, list[float]]:
     """Prints what each way took at first, and the median of the rounds behind that."""
     reads = ways(path, parallelism)
     taken: dict[str, list[float]] = {one: [] for one in reads}
@@ -101,6 +102,7 @@ def measure(path: Path, rows: int, rounds: int, parallelism: list[int]) -> None:
         ratio = median / next(iter(medians.values()))
         table.add_row(what, f"{taken[what][0]:.1f}", f"{median:.2f}", f"{rows / median:,.0f}", f"{ratio:.1f}")
     console.print(table)
+    return taken
 
 
 def prepare(path: Path, rows: int) -> None:
@@ -122,7 +124,8 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--parallelism", type=int, nargs="+", default=[1, 2, 4])
-    chosen = parser.parse_args()
+    recorder = Recorder("read-sql", parser)
+    chosen = recorder.arguments
     load, python = os.getloadavg()[0], sys.version.split()[0]
     console.print(f"{os.cpu_count()} cores, load {load:.1f}, busy {busy_share(2):.0%}, Python {python}")
     began = time.monotonic()
@@ -131,7 +134,9 @@ def main() -> None:
         try:
             file = Path(folder) / "table.db"
             prepare(file, chosen.rows)
-            measure(file, chosen.rows, chosen.rounds, chosen.parallelism)
+            recorder.save(
+                rows=chosen.rows, seconds=measure(file, chosen.rows, chosen.rounds, chosen.parallelism)
+            )
         finally:
             raylite.shutdown()
     console.print(f"load at the end {os.getloadavg()[0]:.1f}; {time.monotonic() - began:.0f} s in all")

@@ -1,0 +1,51 @@
+"""Stores a benchmark's figures in a result file, with the command and the machine that produced them.
+
+`just reference` builds the tables of docs/performance.md from benchmarks/results.json.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import re
+import shlex
+import sys
+from datetime import UTC, datetime
+from importlib import metadata
+from pathlib import Path
+
+import msgspec
+
+
+class Recorder:
+    """Parses a benchmark's arguments, adding `--json FILE`, and writes that benchmark's section of the file."""
+
+    def __init__(self, recipe: str, parser: argparse.ArgumentParser) -> None:
+        parser.add_argument("--json", type=Path, help="replace this benchmark's figures in a result file")
+        self.arguments = parser.parse_args()
+        self._recipe, self._load = recipe, os.getloadavg()[0]
+
+    def save(self, **figures: object) -> None:
+        """Write the figures if `--json` was given. Other benchmarks' sections are kept."""
+        path: Path | None = self.arguments.json
+        if path is None:
+            return
+        sections = msgspec.json.decode(path.read_bytes()) if path.exists() else {}
+        sections[self._recipe] = {
+            "command": shlex.join(["just", self._recipe, *sys.argv[1:]]),
+            "date": datetime.now(UTC).date().isoformat(),
+            "machine": _machine(),
+            "load": round(self._load, 1),
+            **figures,
+        }
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(sections)) + b"\n")
+
+
+def _machine() -> str:
+    model = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
+    return (
+        f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory:.0f} GiB of memory, "
+        f"Python {platform.python_version()}, Ray {metadata.version('ray')}"
+    )
