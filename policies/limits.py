@@ -170,7 +170,7 @@ HTTP_BODY_SECONDS = 30.0
 HTTP_SENDING_SECONDS = 120.0
 """Time after which the gateway drops a client that has stopped reading its response."""
 HTTP_REQUESTS = 512
-"""Maximum number of requests in flight at one gateway. More get status 429."""
+"""Maximum number of requests in flight at one gateway. One client may use half. More get status 429."""
 HTTP_HELD_BYTES = 1 << 30
 """Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
 HTTP_STRANGERS = 32
@@ -197,7 +197,7 @@ HTTP_SPOOL_BYTES = 20 << 30
 HTTP_UPLOAD_BYTES = 5 << 30
 """Maximum size of a file imported over HTTP, as in D1."""
 HTTP_POLL_SECONDS = 60.0
-"""Time without a poll after which the gateway aborts or forgets an import or export."""
+"""Time without a poll after which the gateway aborts an unfinished export."""
 HTTP_FILE_SECONDS = 3600.0
 """Time that an upload may take, and that the gateway keeps an unused import or export file."""
 D1_SQL_BYTES = 100_000
@@ -310,7 +310,7 @@ COLD_CHECK_SECONDS = 5.0
 CANCELLED_QUERIES = 1000
 """So many that were cancelled last each process remembers, in case they come to run there."""
 LONG_QUERY_SECONDS = 1.0
-"""Run time after which a query is cancelled if its client has disconnected."""
+"""Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
 TALLIED_TEXTS = 1000
 TALLIED_CHARACTERS = 1000
 """So many texts of SQL, cut to so many characters, each copy counts the runs of."""

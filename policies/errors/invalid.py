@@ -99,7 +99,7 @@ class LimitExceeded(Invalid):
 
 
 class Cancelled(Invalid):
-    """The query was cancelled with `raylite cancel`, or its client disconnected. Its writes were rolled back.
+    """The query was cancelled with `raylite cancel`, or its caller was interrupted. Its writes were rolled back.
 
     Attributes:
         what: The query or transaction.

@@ -50,7 +50,7 @@ class OutcomeUnknown(Error):
 class NoReply(OutcomeUnknown):
     """A request was sent, but no reply arrived.
 
-    The client reports this as `OutcomeUnknown` for a write, and as `Unreachable` for a read.
+    The client reports this as `OutcomeUnknown`, or as `Unreachable` if it knows that the query only reads.
     """
 
 

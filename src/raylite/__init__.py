@@ -1,4 +1,4 @@
-"""raylite: SQLite databases on a Ray cluster, with quorum durability, read replicas and consistent sessions."""
+"""SQLite databases on a Ray cluster, with quorum durability, read replicas and consistent sessions."""
 
 from raylite import errors
 from raylite.errors import (

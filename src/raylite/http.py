@@ -1,4 +1,4 @@
-"""The HTTP API for an ASGI server of one's own: `raylite.http.application()` (docs/http.md)."""
+"""Host the D1-compatible HTTP API in your own ASGI server, with your own access control if you need it."""
 
 from raylite.policies.tokens import Scope
 from raylite.router.gateway.hosted import own_application as application
