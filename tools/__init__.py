@@ -1,0 +1,1 @@
+"""Programs for raylite's developers. They are not installed with the package."""

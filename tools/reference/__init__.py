@@ -1,0 +1,1 @@
+"""Generates docs/reference and the measured tables of the docs."""

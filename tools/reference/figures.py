@@ -1,0 +1,174 @@
+"""The measured tables of the README and the performance page, from benchmarks/results.json.
+
+A page asks for a table with `<!-- figures: NAME -->`, and the text up to `<!-- end -->` is replaced.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from statistics import median
+from typing import Any
+
+from tools.reference.markdown import table
+
+Results = dict[str, dict[str, Any]]
+
+_MARKED = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_LATENCIES = {
+    "write_ms": "Write",
+    "read_ms": "Read",
+    "transaction_ms": "Transaction",
+    "lag_ms": "Replica lag",
+}
+_RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transactions/s"}
+
+
+def fill(text: str, results: Results) -> str:
+    """Return the page with all its tables up to date."""
+    return _MARKED.sub(lambda found: f"{found[1]}\n{_TABLES[found[2]](results)}\n\n{found[3]}", text)
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+def _systems(run: dict[str, Any], columns: dict[str, str], peer: str = "") -> str:
+    """Tabulate each system's medians, and raylite's ratio to the peer."""
+    medians = {
+        one["system"]: {key: median(one[key]) for key in columns if one[key]} for one in run["systems"]
+    }
+    rows = [[name, *(_cell(key, found.get(key)) for key in columns)] for name, found in medians.items()]
+    if peer:
+        rows += [
+            [f"*{name} ÷ {peer}*", *(f"{found[key] / medians[peer][key]:.2f}" for key in columns)]
+            for name, found in medians.items()
+            if name.startswith("raylite")
+        ]
+    return table(["System", *columns.values()], rows)
+
+
+def _cell(key: str, value: float | None) -> str:
+    return "n/a" if value is None else _number(value) + " ms" * key.endswith("_ms")
+
+
+def _headline(results: Results) -> str:
+    run = results["bench"]
+    by_name = {one["system"]: one for one in run["systems"]}
+    rows = [
+        ("Write", "write_ms", "raylite"),
+        ("Read, in-process replica", "read_ms", "raylite"),
+        ("Read, remote replica", "read_ms", "raylite, remote reads"),
+        (f"Writes/s, {run['sessions']} clients", "writes", "raylite"),
+        (f"Transactions/s, {run['sessions']} clients", "transactions", "raylite"),
+    ]
+    return table(
+        ("", "raylite", "PostgreSQL"),
+        (
+            [label, *(_cell(key, median(by_name[name][key])) for name in (ours, "PostgreSQL"))]
+            for label, key, ours in rows
+        ),
+    )
+
+
+def _durability(results: Results) -> str:
+    systems = [*results["bench"]["systems"], *results["bench-http"]["systems"]]
+    stored = {one["system"].partition(",")[0]: one["acknowledged"] for one in systems}
+    return table(("System", "An acknowledged write is"), stored.items())
+
+
+def _measurements(*rows: Sequence[str]) -> str:
+    return table(("Measurement", "Result"), rows)
+
+
+def _bulk(results: Results) -> str:
+    bulk = results["bench"]["bulk"]
+    rows = f"{bulk['rows']:,} rows"
+    return table(
+        ("Operation", "Time relative to SQLite"),
+        [
+            (f"Insert {rows}, {bulk['rows_per_call']:,} per `run_many`", f"{1 / bulk['write_ratio']:.1f}×"),
+            (f"Read {rows} in one query", f"{1 / bulk['read_ratio']:.1f}×"),
+        ],
+    )
+
+
+def _failover(results: Results) -> str:
+    pauses = results["failover"]["pause_seconds"]
+    return _measurements(
+        (f"Median pause of {len(pauses)} failovers", f"{median(pauses):.2f} s"),
+        ("Longest pause", f"{max(pauses):.2f} s"),
+    )
+
+
+def _footprint(results: Results) -> str:
+    awake, run = results["awake"], results["hibernation"]
+    added = {key: run["hibernating"][key] - run["empty"][key] for key in ("memory_mb", "files_mb")}
+    return _measurements(
+        (
+            "Ray and raylite without databases",
+            f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
+        ),
+        (
+            "Each awake database, with three replicas",
+            f"{awake['processes_each']:.0f} processes, {awake['mb_each']:.0f} MB, "
+            f"{awake['busy_share_each']:.1%} of the machine's CPU when idle",
+        ),
+        ("Creating a database and writing to it", f"{awake['first_write_seconds']:.1f} s"),
+        (
+            f"{run['databases']:,} new, hibernating databases together",
+            f"{added['memory_mb']:.0f} MB of memory, {added['files_mb']:.0f} MB of disk",
+        ),
+        ("Creating a database without using it", f"{run['create_ms']:.1f} ms"),
+        (
+            "First query of a hibernating database without replicas",
+            f"median {median(run['wake_seconds']):.2f} s, longest {max(run['wake_seconds']):.2f} s",
+        ),
+    )
+
+
+def _fork(results: Results) -> str:
+    run = results["fork"]
+    forked = median(run["fork_seconds"])
+    return _measurements(
+        (f"Copy and fsync a file of {run['megabytes']:,.0f} MB", f"{run['copy_seconds']:.1f} s"),
+        ("Fork that database and count its rows", f"{forked:.1f} s ({forked / run['copy_seconds']:.1f}×)"),
+    )
+
+
+def _read_sql(results: Results) -> str:
+    run = results["read-sql"]
+    later = {name: median(seconds[1:]) for name, seconds in run["seconds"].items()}
+    baseline = next(iter(later.values()))
+    return table(
+        (f"Reading {run['rows']:,} rows into Arrow", "First read", "Later reads", "Relative"),
+        (
+            (name, f"{run['seconds'][name][0]:.1f} s", f"{seconds:.1f} s", f"{seconds / baseline:.1f}×")
+            for name, seconds in later.items()
+        ),
+    )
+
+
+def _runs(results: Results) -> str:
+    machines = dict.fromkeys(run["machine"] for run in results.values())
+    rows = [(f"`{run['command']}`", run["date"], str(run["load"])) for run in results.values()]
+    return f"Machine: {'; '.join(machines)}.\n\n{table(('Command', 'Date', 'Load average at start'), rows)}"
+
+
+_TABLES: dict[str, Callable[[Results], str]] = {
+    "headline": _headline,
+    "durability": _durability,
+    "latency": lambda results: _systems(results["bench"], _LATENCIES, "PostgreSQL"),
+    "throughput": lambda results: _systems(results["bench"], _RATES, "PostgreSQL"),
+    "http": lambda results: _systems(
+        results["bench-http"],
+        {"write_ms": "Write", "read_ms": "Read", "writes": "Writes/s", "reads": "Reads/s"},
+        "D1 in workerd",
+    ),
+    "bulk": _bulk,
+    "failover": _failover,
+    "footprint": _footprint,
+    "fork": _fork,
+    "read-sql": _read_sql,
+    "runs": _runs,
+}

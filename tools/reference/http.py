@@ -1,0 +1,42 @@
+"""The list of HTTP routes, from the gateway's OpenAPI document."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import Mock
+
+from raylite.router.http.application import application
+from tools.reference.markdown import page, table
+
+INTRODUCTION = """\
+A running gateway serves the full OpenAPI document, with request and response schemas, at `/openapi.json`.
+[The HTTP API guide](../guides/http-api.md) covers tokens, sessions and errors."""
+
+OTHER_ROUTES = (
+    (
+        "`POST /d1/{database}/query`, `/execute`",
+        "Run the statements of a Worker's D1 binding, with or without rows.",
+    ),
+    ("`POST /query`, `/execute`", "The same, for the database that the `x-d1-database-id` header names."),
+    (
+        "`POST /d1/{database}`",
+        "The same for Miniflare, which sends the binding's path in the `MF-URL` header.",
+    ),
+    ("`GET /health`, `/ready`, `/metrics`", "Monitor the gateway and the cluster."),
+)
+"""The OpenAPI document does not describe these routes."""
+
+
+def render() -> str:
+    """Return docs/reference/http.md."""
+    with TemporaryDirectory() as folder:
+        document = application(Mock(), Mock(), Mock(), Path(folder, "spool")).openapi()
+    rows = [
+        (f"`{method.upper()} {path}`", f"**{operation['summary']}** {operation.get('description', '')}")
+        for path, operations in document["paths"].items()
+        for method, operation in operations.items()
+    ]
+    header = ("Route", "Purpose")
+    blocks = ["## REST API", table(header, rows), "## Other routes", table(header, OTHER_ROUTES)]
+    return page("HTTP routes", "the OpenAPI document and tools/reference/http.py", INTRODUCTION, *blocks)

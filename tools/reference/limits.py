@@ -1,0 +1,59 @@
+"""The limits reference, from the constants that users meet and their docstrings."""
+
+from __future__ import annotations
+
+import griffe
+
+from raylite.policies import limits
+from tools.reference.docstrings import Docstring
+from tools.reference.markdown import page, table
+
+INTRODUCTION = """\
+The limits are constants in `policies/limits.py`. Only those described as defaults can be changed.
+Requests over HTTP must also stay within [D1's own SQL limits](../guides/moving-from-d1.md)."""
+
+SECTIONS = {
+    "Sizes": """DATABASE_BYTES NAME_CHARACTERS SQL_BYTES PARAMETERS VALUE_BYTES ROW_BYTES SCRIPT_BYTES BATCH_STATEMENTS
+        MANY_ROWS RESULT_ROWS RESULT_BYTES SQLITE_HEAP_BYTES""",
+    "Timeouts": """QUERY_SECONDS LONGEST_QUERY_SECONDS STATEMENT_SECONDS STUCK_SECONDS LONG_QUERY_SECONDS
+        TRANSACTION_SECONDS TRANSACTION_IDLE_SECONDS CONFIRM_SECONDS PATTERN_SECONDS""",
+    "Queues, retries and routing": """WAITING_QUERIES REMEMBERED_KEYS REMEMBERED_KEY_BYTES OUTCOME_BYTES
+        BOOKMARK_WAIT_SECONDS READ_ATTEMPT_SECONDS ROUTING_LAG_MS""",
+    "Import and export": "TRANSFER_BYTES TRANSFERS TRANSFER_IDLE_SECONDS",
+    "HTTP API": """D1_SQL_BYTES D1_VALUE_BYTES D1_RESULT_BYTES D1_REQUEST_SECONDS HTTP_BODY_BYTES HTTP_BODY_SECONDS
+        HTTP_SENDING_SECONDS HTTP_REQUESTS HTTP_HELD_BYTES HTTP_STRANGERS HTTP_PAGE HTTP_PAGE_MOST HTTP_UPLOAD_BYTES
+        HTTP_TRANSFERS HTTP_SPOOL_BYTES HTTP_POLL_SECONDS HTTP_FILE_SECONDS TOKENS TOKENS_SECONDS""",
+    "Cluster": """FOLLOWERS FOLLOWER_NODES LEASE_SECONDS RESTART_WAIT_SECONDS FOLLOWER_GONE_SECONDS HIBERNATE_SECONDS
+        METRICS_SECONDS""",
+    "Disks": """SEGMENT_BYTES WAL_PAUSE_BYTES WAL_SNAPSHOT_BYTES UNUSED_COPY_SECONDS DAMAGED_AGAIN_SECONDS
+        QUARANTINE_BYTES QUARANTINE_FILES LOG_BYTES""",
+    "Cold storage": """COLD_SEGMENT_SECONDS COLD_SEGMENT_BYTES COLD_WAITING_BYTES COLD_RETENTION_SECONDS
+        COLD_CACHE_BYTES DRILL_SECONDS LAST_UPLOAD_SECONDS""",
+}
+UNITS = {
+    "BYTES": ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "bytes")),
+    "SECONDS": ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s")),
+    "MS": ((1000, "s"), (1, "ms")),
+    "CHARACTERS": ((1, "characters"),),
+}
+
+
+def render() -> str:
+    """Return docs/reference/limits.md."""
+    module = griffe.load(limits.__name__)
+    blocks = [INTRODUCTION]
+    for title, names in SECTIONS.items():
+        rows = []
+        for name in names.split():
+            docstring = module[name].docstring
+            meaning = Docstring(name, docstring and docstring.value).text
+            rows.append((f"`{name}`", _with_unit(name, getattr(limits, name)), meaning))
+        blocks += [f"## {title}", table(("Name", "Value", "Meaning"), rows)]
+    return page("Limits", "policies/limits.py", *blocks)
+
+
+def _with_unit(name: str, value: float) -> str:
+    """Format a value in the largest unit that divides it."""
+    units = UNITS.get(name.rpartition("_")[2], ((1, ""),))
+    size, unit = next((one for one in units if value % one[0] == 0), units[-1])
+    return f"{value / size:,.10g} {unit}".strip()

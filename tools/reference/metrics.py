@@ -1,0 +1,22 @@
+"""The metrics reference, from the table that also describes the metrics to Ray."""
+
+from __future__ import annotations
+
+from raylite.policies.metrics import METRICS
+from tools.reference.markdown import page, table
+
+INTRODUCTION = """\
+Ray's Prometheus endpoints export these metrics with the prefix `ray_`, as in `ray_raylite_queries_total`.
+Every metric has the labels `actor`, `region` and `role`. The metrics of primaries and replicas also have the label
+`database`. In-process reads and imports are not counted.
+
+[Monitoring](../operations/monitoring.md) covers scraping and alerts.
+An [HTTP gateway](../guides/http-api.md) serves its own metrics at `/metrics`."""
+
+
+def render() -> str:
+    """Return docs/reference/metrics.md."""
+    rows = [(f"`{name}`", *described) for name, described in METRICS.items()]
+    return page(
+        "Metrics", "policies/metrics.py", INTRODUCTION, table(("Metric", "Reported by", "Meaning"), rows)
+    )
