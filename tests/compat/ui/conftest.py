@@ -4,4 +4,4 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--pictures", action="store_true", help="Draw the pictures of the docs anew.")
+    parser.addoption("--pictures", action="store_true", help="Redraw the pictures that docs/pictures has.")

@@ -100,10 +100,10 @@ def launched(playwright: Playwright) -> Browser:
 
 
 def picture(request: pytest.FixtureRequest, page: Page, name: str) -> None:
-    if request.config.getoption("--pictures"):
+    path = PICTURES / f"{name}-{request.node.callspec.id}.png"
+    if request.config.getoption("--pictures") and path.exists():
         time.sleep(4)  # so that charts have something to show
-        PICTURES.mkdir(exist_ok=True)
-        page.screenshot(path=PICTURES / f"{name}-{request.node.callspec.id}.png")
+        page.screenshot(path=path)
 
 
 def change(page: Page, value: str, to: str) -> None:
@@ -139,7 +139,6 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     page.get_by_role("button", name="Show restore points").click()
     page.get_by_role("button", name="Compare with now").click()
     expect(page.get_by_text("Changed since then: 1 row", exact=True)).to_be_visible()
-    picture(request, page, "past")
     fork = f"copy-{request.node.callspec.id}"
     page.get_by_role("button", name="Fork from this time").click()
     page.get_by_label("Name of the new database").fill("dismissed")
@@ -153,7 +152,6 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
         raylite.connect("dismissed")
     assert raylite.connect(fork).prepare("SELECT count(*) AS n FROM cities").first("n") == 5000
     page.get_by_role("link", name="raylite").click()
-    picture(request, page, "databases")
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
@@ -165,13 +163,14 @@ def test_top_fits_into_the_terminal(
     assert len(lines) <= height
     assert max(cell_len(Text.from_ansi(line).plain) for line in lines) <= width
     assert any(re.match(r"world +enam +[1-9]", Text.from_ansi(line).plain) for line in lines)
-    if request.config.getoption("--pictures"):
+    path = PICTURES / f"top-{width}x{height}.png"
+    if request.config.getoption("--pictures") and path.exists():
         drawn = Console(record=True, width=width, file=StringIO())
         drawn.print(Text.from_ansi("\n".join(lines)))
         with sync_playwright() as playwright:
             page = launched(playwright).new_page(viewport={"width": 16 * width, "height": 26 * height})
             page.set_content(drawn.export_svg(title="raylite top"))
-            page.locator("svg").first.screenshot(path=PICTURES / f"top-{width}x{height}.png")
+            page.locator("svg").first.screenshot(path=path)
 
 
 def last_frame(folder: Path, width: int, height: int) -> list[str]:
