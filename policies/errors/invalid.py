@@ -40,11 +40,14 @@ class ConstraintError(StatementError):
 
 
 class NotAllowed(Invalid):
-    """raylite does not permit the operation, such as `ATTACH` or a write to a past state, or a store denied access.
+    """The operation is not permitted.
+
+    For example, raylite rejects `ATTACH`, and rejects writes to a read-only time travel view. This error is also raised
+    when cold storage denies access because of its credentials or permissions.
 
     Attributes:
-        what: The operation.
-        instead: What to do instead.
+        what: The operation that was rejected.
+        instead: Advice on what to do instead of the rejected operation.
     """
 
     outcome = _NOT_APPLIED
@@ -80,7 +83,7 @@ class LimitExceeded(Invalid):
 
     Attributes:
         what: The thing that was too large or too slow.
-        size: Its size or duration.
+        size: The actual size or duration.
         limit: The largest permitted value.
         unit: The unit of `size` and `limit`.
     """
@@ -99,10 +102,12 @@ class LimitExceeded(Invalid):
 
 
 class Cancelled(Invalid):
-    """The query was cancelled with `raylite cancel`, or its caller was interrupted. Its writes were rolled back.
+    """The query was cancelled with `raylite cancel`, or the calling program was interrupted.
+
+    The query's writes were rolled back.
 
     Attributes:
-        what: The query or transaction.
+        what: The query or transaction that was cancelled.
     """
 
     outcome = _NOT_APPLIED
@@ -120,7 +125,7 @@ class BookmarkError(Invalid):
 
     Attributes:
         bookmark: The rejected bookmark.
-        reason: Why it was rejected.
+        reason: Why the bookmark was rejected.
     """
 
     outcome = "Nothing was run."
@@ -164,7 +169,7 @@ class QueryNotFound(Invalid):
     """No running query has the id that was passed to `raylite cancel`.
 
     Attributes:
-        number: The id.
+        number: The query id that was not found.
     """
 
     http_status = 404
@@ -182,7 +187,7 @@ class DatabaseExists(Invalid):
     """A database with this name already exists.
 
     Attributes:
-        name: The name.
+        name: The database name that is already in use.
     """
 
     http_status = 409
@@ -197,12 +202,12 @@ class DatabaseExists(Invalid):
 
 
 class ForeignDirectory(Invalid):
-    """A directory holds the data of another raylite system or actor.
+    """raylite refused to use a directory, because it holds the data of another raylite system (installation) or actor.
 
     Attributes:
-        directory: The directory.
-        owner: The system or actor whose data it holds.
-        asked: The system or actor that tried to use it.
+        directory: The path of the directory.
+        owner: The system or actor whose data the directory holds.
+        asked: The system or actor that tried to use the directory.
     """
 
     http_status = 409
@@ -222,7 +227,7 @@ class InvalidName(Invalid):
 
     Attributes:
         name: The rejected name.
-        rule: The rule that it breaks.
+        rule: The naming rule that the name breaks.
     """
 
     def __init__(self, name: str, rule: str) -> None:
@@ -237,9 +242,9 @@ class UnsupportedVersion(Invalid):
     """Stored data, a cluster or a node has a version that this release does not support. The data is intact.
 
     Attributes:
-        what: The file, cluster or node.
-        found: Its version, such as "format version 4".
-        supported: A clause that names the supported versions.
+        what: The file, cluster or node whose version is unsupported.
+        found: The unsupported version, such as "format version 4".
+        supported: The part of the message that names the supported versions.
     """
 
     http_status = 409

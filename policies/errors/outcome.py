@@ -27,7 +27,9 @@ class PartlyApplied(Error):
 
 
 class OutcomeUnknown(Error):
-    """A write may or may not have been committed. Read in the same session to find out before you retry it.
+    """A write may or may not have been committed.
+
+    Before you retry the write, run a query in the same session to check whether the write took effect.
 
     Attributes:
         database: The database or component that the write was sent to.
@@ -50,7 +52,7 @@ class OutcomeUnknown(Error):
 class NoReply(OutcomeUnknown):
     """A request was sent, but no reply arrived.
 
-    The client reports this as `OutcomeUnknown`, or as `Unreachable` if it knows that the query only reads.
+    The client converts this error to `OutcomeUnknown`, or to `Unreachable` if the query is known to be read-only.
     """
 
 
@@ -63,10 +65,12 @@ class StorageFailed(OutcomeUnknown):
 
 
 class OutcomeNotKept(Error):
-    """A write was committed exactly once, but its response was lost and its rows were too large to resend.
+    """A write was committed exactly once, but the rows that it returned are not available.
+
+    The first response was lost, and the returned rows were too large for raylite to keep and send again.
 
     Attributes:
-        kept: The size in bytes of the largest result that raylite stores for a retry.
+        kept: The maximum size, in bytes, of a result that raylite keeps in case the response must be sent again.
     """
 
     http_status = 409

@@ -14,7 +14,7 @@ class Unavailable(Error):
 
 
 class NoQuorum(Unavailable):
-    """Too few of the database's durability followers respond to commit a write.
+    """The database cannot commit writes, because too few of its durability followers are responding.
 
     Attributes:
         database: The database's name.
@@ -58,7 +58,7 @@ class NotPrimary(Unavailable):
 
 
 class Unreachable(Unavailable):
-    """An actor, node, directory or store that the request needs was unavailable until the deadline.
+    """The request could not reach a component that it needs, such as an actor, a node, a directory or cold storage.
 
     Attributes:
         what: The unavailable component.
@@ -78,12 +78,15 @@ class Unreachable(Unavailable):
 
 
 class KeyForgotten(Unavailable):
-    """The primary cannot check a write for duplicates, because the write is older than its stored idempotency keys.
+    """The primary did not run a write, because it can no longer tell whether the same write was already applied.
 
-    The client handles this error: it resends a first attempt, and raises `OutcomeUnknown` for a retry.
+    The primary detects duplicate writes by their idempotency keys, and keeps only recent keys.
+
+    The client handles this error itself. If the rejected attempt was the first, the client sends the write again.
+    Otherwise, the client raises `OutcomeUnknown`.
 
     Attributes:
-        database: The database.
+        database: The database's name.
     """
 
     outcome = "This attempt was not run."
@@ -138,7 +141,7 @@ class Interrupted(Unavailable):
 
 
 class TransactionLost(Unavailable):
-    """A transaction was rolled back before its commit, because of a failover, a time limit or a lost connection.
+    """raylite rolled back an open transaction, because of a failover, a time limit or a lost connection.
 
     Attributes:
         database: The database's name.
@@ -161,7 +164,7 @@ class StorageFull(Unavailable):
 
     Attributes:
         what: The file, directory or actor that has no space.
-        message: The details.
+        message: A description of the failure.
     """
 
     http_status = 507
@@ -177,10 +180,10 @@ class StorageFull(Unavailable):
 
 
 class Unauthorized(Unavailable):
-    """A connection between two raylite processes failed authentication, because their cluster tokens differ.
+    """A connection between two raylite processes failed authentication, because their secret tokens differ.
 
     Attributes:
-        what: The other end of the connection.
+        what: The process or actor with which authentication failed.
     """
 
     http_status = 401

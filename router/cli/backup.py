@@ -48,7 +48,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
     settings = api.settings()
     if not settings.cold:
         raise NotAllowed(
-            "A backup without cold storage",
+            "making a backup while cold storage is disabled",
             "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
         )
     source, target = open_store(settings.cold), _other(place, settings.cold)

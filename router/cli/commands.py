@@ -26,12 +26,13 @@ from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.pipes import descriptor_of
 
 TIME_FORMAT: Final = (
-    "A time is ISO 8601 (2026-01-31T12:00:00Z) or seconds since 1970. A time without a zone is read as UTC. "
+    "Give a time in ISO 8601 format (2026-01-31T12:00:00Z) or as seconds since 1970. "
+    "A time without a zone is read as UTC. "
     f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
 )
 UNKNOWN_REGIONS: Final = (
-    "If regions are simulated, an unknown region is an error. "
-    "On a real cluster it is only a warning, because a node with that region label may join later."
+    "An unknown region is an error if raylite simulates its regions on one machine. "
+    "Otherwise it causes only a warning, because a node in that region may join later."
 )
 
 database_argument = argument("name", "The name of the database.")
@@ -57,7 +58,8 @@ region_option = click.option(
     "--region",
     default=None,
     metavar="REGION",
-    help=f"Act as a client in this region. {UNKNOWN_REGIONS}  [default: this node's region]",
+    help=f"Connect as a client in this region, which determines the nearest replica. {UNKNOWN_REGIONS}  "
+    "[default: this node's region]",
 )
 create_option = click.option(
     "--create/--no-create",
@@ -102,8 +104,8 @@ def migrations() -> None:
 def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     """Create an empty migration file with the next number.
 
-    Write your SQL into the file, then run `raylite migrations apply`. This command does not connect to the
-    database.
+    Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
+    the database.
     """
     path = files.create(folder, message, datetime.now(UTC))
     output.show({"database": name, "created": str(path)}, as_json=as_json)
@@ -132,8 +134,8 @@ def apply(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None
     Each migration runs in its own transaction. If a migration fails, it is rolled back and the command stops.
     Earlier migrations stay applied.
 
-    The command applies files named like 0001_users.sql or 0001_users/migration.sql. It skips other SQL files in
-    subfolders with a warning.
+    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
+    is skipped with a warning.
     """
     with CliSession.joined(data_dir) as session:
         output.names("applied", session.apply_migrations(name, folder), as_json=as_json)
@@ -170,7 +172,7 @@ def time_travel() -> None:
 @data_option
 @json_option
 def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
-    """Show a bookmark and the earliest restore point.
+    """Show a database's bookmark and its earliest restore point.
 
     A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
     state at --timestamp. It also shows the oldest state that can still be restored.
@@ -198,8 +200,9 @@ def time_travel_restore(
 ) -> None:
     """Restore a database to a timestamp or bookmark.
 
-    Give either --timestamp or --bookmark. The restore is one write that replaces the contents of the database, so
-    open sessions continue. The command prints an undo bookmark. Restore to that bookmark to undo the restore.
+    Give either --timestamp or --bookmark. The restore replaces the database's contents in a single new write, so open
+    sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
+    run the command again with that bookmark.
     """
     moment = _moment(timestamp, bookmark)
     if moment is None:
@@ -227,9 +230,9 @@ def fork(
 ) -> None:
     """Copy a database, as it is now or as it was earlier.
 
-    The fork starts from the current state of NAME, unless you give --timestamp or --bookmark. Later writes to
-    either database do not affect the other. The fork shares the existing objects of NAME in cold storage instead of
-    copying them.
+    The new database starts from the current state of the source database, unless you give --timestamp or --bookmark.
+    Later writes to either database do not affect the other. In cold storage, the new database reuses the source's
+    existing snapshots and logs instead of copying them.
     """
     moment = _moment(timestamp, bookmark)
     with CliSession.joined(data_dir) as session:
@@ -246,7 +249,8 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     The command builds a temporary copy of the database from cold storage alone, and compares the copy with the live
     database page by page. The primary's node needs free disk space for two copies of the database.
 
-    Exits with status 1 if the copies differ or either is corrupt.
+    The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
+    is corrupt.
     """
     with CliSession.joined(data_dir) as session:
         found = session.verify(name)
@@ -277,28 +281,35 @@ def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
     "path",
     required=True,
     type=OUTPUT,
-    help="The file to write, or - for standard output. Pipes and symbolic links work. "
-    "A pipe needs free space for a temporary copy in $TMPDIR.",
+    help="The file to write, or - for standard output. The path may be a pipe or a symbolic link. "
+    "When writing to a pipe, raylite first saves a temporary copy in $TMPDIR, so that directory needs free space.",
 )
 @click.option(
     "--format",
     "kind",
     type=click.Choice([kind.value for kind in Kind], case_sensitive=False),
     default=None,
-    help="Write SQL statements or a SQLite file.  [default: chosen by the file name]",
+    help="The output format: `sql` for SQL statements, or `sqlite` for a SQLite database file.  "
+    "[default: chosen by the extension of the output file]",
 )
 @click.option(
     "--table",
     "tables",
     multiple=True,
     metavar="TABLE",
-    help="Export only this table. Repeat the option for more tables. SQL exports only.  [default: all tables]",
+    help="Export only this table. Repeat the option for more tables. "
+    "Not available when exporting to a SQLite file.  [default: all tables]",
 )
-@click.option("--no-schema", is_flag=True, help="Export only the rows. SQL exports only.")
+@click.option(
+    "--no-schema",
+    is_flag=True,
+    help="Export the rows without the CREATE statements. Not available when exporting to a SQLite file.",
+)
 @click.option(
     "--no-data",
     is_flag=True,
-    help="Export only the definitions of tables, indexes, triggers and views. SQL exports only.",
+    help="Export only the definitions of tables, indexes, triggers and views. "
+    "Not available when exporting to a SQLite file.",
 )
 @region_option
 @data_option
@@ -316,12 +327,12 @@ def export(
 ) -> None:
     """Export a database as SQL or as a SQLite file.
 
-    The export is one consistent state that includes every write acknowledged before the command started. Writes
+    The export is a consistent snapshot that includes every write acknowledged before the command started. Writes
     continue during the export. A SQL export has the same form as a Cloudflare D1 export.
 
-    Without --format, the file name selects the format. A name that ends in .db, .db3, .s3db, .sl3, .sqlite or
-    .sqlite3 gives a SQLite file. A name that implies another format, such as .csv, .json, .parquet or .gz, is
-    refused. Any other name gives SQL.
+    Without --format, the extension of the output file selects the format. The extensions .db, .db3, .s3db, .sl3,
+    .sqlite and .sqlite3 produce a SQLite file. Extensions of unsupported formats, such as .csv, .json, .parquet and
+    .gz, are refused. Any other file name produces SQL.
     """
     with CliSession.joined(data_dir) as session:
         found = session.export(name, path, kind, Selection(tables, not no_schema, not no_data), region)
@@ -345,8 +356,8 @@ def export(
     "path",
     required=True,
     type=INPUT,
-    help="The file to import, or - for standard input. Pipes and symbolic links work. "
-    "A pipe needs free space for a temporary copy in $TMPDIR.",
+    help="The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
+    "When reading from a pipe, raylite first saves the input in $TMPDIR, so that directory needs free space.",
 )
 @create_option
 @data_option

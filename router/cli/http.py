@@ -45,7 +45,8 @@ _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
     "--region",
     default="",
     metavar="REGION",
-    help=f"The region in which the gateway acts as a client. {UNKNOWN_REGIONS}  [default: the node's region]",
+    help=f"The gateway's region, which determines the nearest replica for its reads. {UNKNOWN_REGIONS}  "
+    "[default: the region of the gateway's node]",
 )
 @click.option(
     "--tls-cert",
@@ -60,17 +61,23 @@ _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
     default=0.0,
     show_default=True,
     metavar="N",
-    help="Limit each caller to N requests per second. 0 means no limit.",
+    help="Limit each HTTP client to N requests per second. 0 means no limit.",
 )
 @click.option(
-    "--insecure", is_flag=True, help="Accept requests without a token. --host must be a loopback address."
+    "--insecure",
+    is_flag=True,
+    help="Accept requests without an access token. Allowed only if --host is a loopback address.",
 )
 @click.option(
     "--every-node",
     is_flag=True,
     help="Start or stop a gateway on every live node, instead of only on this node.",
 )
-@click.option("--stop", is_flag=True, help="Stop the gateway on --port after its in-flight requests finish.")
+@click.option(
+    "--stop",
+    is_flag=True,
+    help="Stop the gateway that listens on --port, after its in-flight requests finish.",
+)
 @data_option
 @json_option
 def serve(
@@ -131,7 +138,10 @@ def token() -> None:
 )
 @argument("name", "A unique name for the token, such as the name of its user.")
 @click.option(
-    "--scope", type=click.Choice(list(map(str, Scope))), required=True, help="What the token permits."
+    "--scope",
+    type=click.Choice(list(map(str, Scope))),
+    required=True,
+    help="The level of access that the token grants: read, write or admin.",
 )
 @click.option(
     "--database",
@@ -145,12 +155,12 @@ def token() -> None:
     default=0.0,
     show_default=True,
     metavar="DAYS",
-    help="The number of days until the token expires. 0 means that it never expires.",
+    help="The number of days until the token expires. 0 means that the token never expires.",
 )
 @data_option
 @json_option
 def create(name: str, scope: str, database: str, days: float, data_dir: Path | None, as_json: bool) -> None:
-    """Create a token and print it.
+    """Create an access token for the HTTP API and print it.
 
     Save the printed token. raylite stores only a hash of the token and cannot show it again.
     """
@@ -163,11 +173,11 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 @data_option
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
-    """List all tokens, without their secrets."""
+    """List the HTTP API's access tokens, without their secrets."""
     with CliSession.joined(data_dir) as session:
         found = background.run(tokens.all_tokens())
         names = {one.database_id: one.name for one in session.databases()}
-        output.table([_facts(one, names) for one in found], as_json=as_json)
+        output.table([_facts(one, names) for one in found], as_json=as_json, empty="There are no tokens.")
 
 
 @token.command(examples=["raylite token revoke app"])
@@ -175,10 +185,10 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
 @data_option
 @json_option
 def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Revoke a token.
+    """Revoke an access token for the HTTP API.
 
-    Gateways reject the token within about 2 seconds. A gateway that cannot reach the registry accepts the token
-    until the connection is restored.
+    HTTP gateways start to reject a revoked token within about 2 seconds. A gateway that cannot reach the registry (the
+    actor that stores the tokens) keeps accepting the token until the gateway reconnects.
     """
     with CliSession.joined(data_dir):
         background.run(tokens.revoke(name))

@@ -69,16 +69,18 @@ regions_option = click.option(
     "--regions",
     default="",
     metavar="REGIONS",
-    help="Comma-separated regions to simulate on this node.  "
-    "[default: enam,weur,apac; with RAY_ADDRESS, the region labels of the nodes]",
+    help="Simulate these regions on this machine, as a comma-separated list of names.  "
+    "[default: enam,weur,apac; if RAY_ADDRESS is set, the nodes' own region labels are used instead]",
 )
-wan_option = click.option("--wan", is_flag=True, help="Add realistic network delays between regions.")
+wan_option = click.option(
+    "--wan", is_flag=True, help="Add realistic network delays between the simulated regions."
+)
 recovered_retention_option = click.option(
     "--retention",
     default=0.0,
     metavar="DAYS",
-    help="Days of history to keep. Repeat the original system's setting, because the new system deletes older "
-    "history from its cold storage.  [default: 30]",
+    help="Days of history to keep for time travel. raylite deletes older history from cold storage. "
+    "If you previously ran raylite with a longer retention, give that value again here.  [default: 30]",
 )
 
 
@@ -130,8 +132,8 @@ def main() -> None:
     "--cold",
     default="",
     metavar="LOCATION",
-    help="The cold storage, which holds snapshots and logs for time travel and recovery. "
-    "Give a folder that every node can access, an s3://, gs:// or az:// URL, or `off`.  "
+    help="The location of cold storage, which holds snapshots and logs for time travel and recovery. "
+    "Give a folder that every node can access, or an s3://, gs:// or az:// URL. `off` disables cold storage.  "
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
 @click.option(
@@ -169,13 +171,13 @@ def up(
 ) -> None:
     """Start raylite in the background.
 
-    The command starts a private Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
-    the command adds raylite to that Ray cluster instead. Existing databases in the data directory are opened again.
+    The command starts its own Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
+    raylite runs on the Ray cluster at that address instead. Existing databases in the data directory are opened again.
 
-    The output shows the Ray cluster's address. For a private head node, it also shows the URL of Ray's dashboard
-    and Ray's authentication token.
+    The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
+    Ray's dashboard URL and authentication token.
 
-    If raylite is already running, its settings do not change, and only --http takes effect.
+    If raylite is already running, the command does not change raylite's settings. --http still starts the HTTP API.
     """
     found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan)
     if port is not None:
@@ -210,14 +212,16 @@ def up(
     "discarded",
     default="",
     metavar="SYSTEM",
-    help="Proceed even though some nodes still hold journals of the old system. "
-    "SYSTEM is the system id from the error message. The journals are moved aside, not deleted.",
+    help="Recover from cold storage even though some nodes still have follower log files (journals). "
+    "The files are moved aside, not deleted, and writes that exist only in those files are not recovered. "
+    "SYSTEM is the id that `raylite recover` prints when it refuses to run without this option.",
 )
 @click.option(
     "--gone",
     default="",
     metavar="FOLLOWERS",
-    help="Comma-separated followers that are permanently lost. Requires NAME.",
+    help="The followers that are permanently lost, as a comma-separated list such as follower:2,follower:3. "
+    "Use this option only together with a database name.",
 )
 @data_option
 @json_option
@@ -234,14 +238,17 @@ def recover(
 ) -> None:
     """Rebuild databases after their followers' disks are lost.
 
-    Without NAME, the command starts a new system from cold storage alone. Make sure that the old system is not
-    running. Writes that had not been uploaded to cold storage are lost.
+    Without a database name, the command rebuilds all databases from cold storage alone and starts raylite. Make sure
+    that no other raylite cluster is still using the same cold storage. Writes that had not been uploaded to cold
+    storage are lost.
 
-    With NAME, the command rebuilds one database that has lost three of its five followers, while raylite is
-    running. It uses cold storage and the longest remaining log. Writes that are in neither are lost. --cold,
-    --retention, --regions, --wan and --discard-followers do not apply.
+    With a database name, the command rebuilds only that database, and raylite must be running. Use this form when the
+    database has lost three or more of its five followers. The data comes from cold storage and from the surviving
+    follower with the longest log. Writes that neither source holds are lost.
 
-    The output shows the bookmark and the time up to which each database was rebuilt. See
+    The options --cold, --retention, --regions, --wan and --discard-followers cannot be combined with a database name.
+
+    For each database, the output shows the bookmark and time of the last recovered write. See
     docs/operations/recovery.md.
     """
     if not name:
@@ -267,11 +274,13 @@ def recover(
 def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     """Back up all databases and verify the backup.
 
-    The command copies cold storage to LOCATION. The backup includes every write acknowledged before the command
-    started, and the history for time travel. Later backups to the same location copy only new data.
+    The command copies the contents of cold storage to the backup location. The backup includes the time travel history
+    and every write that was acknowledged before the command started. Later backups to the same location copy only new
+    data.
 
-    The command then test-restores every database from the backup. This step needs free space for the largest
-    database in the data directory. Exits with status 1 if a database is incomplete or corrupt in the backup.
+    To verify the backup, the command restores each database to a temporary file in the data directory. That directory
+    needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
+    the backup.
     """
     with CliSession.joined(data_dir):
         found = back_up(place, data_dir)
@@ -286,7 +295,8 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     "--cold",
     default="",
     metavar="LOCATION",
-    help="The cold storage of the new system: a folder, or an s3://, gs:// or az:// URL.  "
+    help="The cold storage that the restored databases will use: a folder, or an s3://, gs:// or az:// URL. "
+    "The backup is copied to this location.  "
     "[default: the folder `cold` in the data directory]",
 )
 @recovered_retention_option
@@ -297,10 +307,10 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
 def restore(
     place: str, cold: str, retention: float, regions: str, wan: bool, data_dir: Path | None, as_json: bool
 ) -> None:
-    """Start a new system from a backup.
+    """Restore all databases from a backup and start raylite.
 
-    The command copies the backup into the new system's cold storage and starts raylite with all databases of the
-    backup. The data directory must be empty. The backup is not modified.
+    The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
+    data directory must be empty. The backup is not modified.
 
     To return one database to an earlier state, use `raylite time-travel restore`.
     """
@@ -315,12 +325,12 @@ def restore(
 def down(data_dir: Path | None, as_json: bool) -> None:
     """Stop raylite and keep all data.
 
-    The command uploads all acknowledged writes to cold storage. It then stops the processes that `raylite up`
-    started. If the upload fails, the processes are still stopped and the exit status is 1. The writes remain in the
-    data directory, and the next start uploads them.
+    The command uploads all acknowledged writes to cold storage. It then stops the processes that `raylite up` started.
+    If the upload fails, the processes are still stopped and the exit status is 1. Writes that were not uploaded remain
+    in the data directory, and raylite uploads them after its next start.
 
-    On a Ray cluster that `raylite up` did not start, the command only uploads. raylite then runs until you stop
-    Ray.
+    If you started the Ray cluster yourself, the command only uploads the latest writes to cold storage. raylite keeps
+    running until you stop Ray.
     """
     found = cluster.down(data_dir)
     if not as_json:
@@ -335,12 +345,12 @@ def down(data_dir: Path | None, as_json: bool) -> None:
 @data_option
 @json_option
 def status(data_dir: Path | None, as_json: bool) -> None:
-    """Show problems, all actors and the fault tolerance.
+    """Show raylite's problems, actors and fault tolerance.
 
-    The fault tolerance is the number of nodes that can be lost without losing committed data. In a wide terminal,
-    the table also shows each actor's node and uptime, and each database's size.
+    The fault tolerance is the number of nodes that can be lost without losing committed data. In a wide terminal, the
+    table of actors has extra columns for node, uptime and database size.
 
-    Exits with status 1 if an actor does not respond or reports a problem.
+    The exit status is 1 if an actor does not respond or reports a problem.
     """
     with CliSession.joined(data_dir) as session:
         found = session.system()
@@ -358,7 +368,7 @@ def status(data_dir: Path | None, as_json: bool) -> None:
     type=click.FloatRange(0.2),
     show_default=True,
     metavar="SECONDS",
-    help="The refresh interval.",
+    help="The number of seconds between screen updates.",
 )
 @data_option
 def top(every: float, data_dir: Path | None) -> None:
@@ -367,8 +377,8 @@ def top(every: float, data_dir: Path | None) -> None:
     The busiest database is listed first. Press Ctrl-C to quit. If standard output is not a terminal, the command
     prints one report and exits.
 
-    In-process reads (a client reading a replica on its own node) are not counted, so clients can run many more
-    queries than shown.
+    A client on the same node as a replica can read the replica's file directly. These in-process reads are not counted,
+    so the real query rate can be much higher than the rate shown.
     """
     with CliSession.joined(data_dir) as session:
         watch(session.system, every)
@@ -390,13 +400,14 @@ def top(every: float, data_dir: Path | None) -> None:
 def ui(host: str, port: int, data_dir: Path | None) -> None:
     """Serve a web page to monitor and query databases.
 
-    The page shows load, problems and expensive queries. You can also use it to browse and edit tables, run SQL, and
-    fork or restore a database. Open the URL that the command prints, and press Ctrl-C to stop the server.
+    The web page shows load, problems and expensive queries. You can also use the page to browse and edit tables, run
+    SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to stop the server.
 
-    The URL contains an access key that gives full access to all databases. The page has no TLS, so use an SSH
-    tunnel for remote access.
+    The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
+    served without TLS, so use an SSH tunnel for remote access.
 
-    The page needs extra packages. Install them with `pip install '.[ui]'` in a clone of the raylite repository.
+    The web page needs optional Python packages. Install them with `pip install '.[ui]'` in a clone of the raylite
+    repository.
     """
     try:
         from raylite.router.cli.ui.serving import serve as serve_pages  # noqa: PLC0415 - only here it is needed
@@ -420,9 +431,9 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
 def rebalance(data_dir: Path | None, as_json: bool) -> None:
     """Spread each database's followers over the nodes.
 
-    A database keeps its five durability followers when nodes join the cluster. A database that was created on a
-    single node therefore depends on that node until you run this command. Writes continue while the followers are
-    moved.
+    raylite does not move a database's five durability followers when new nodes join the cluster. A database that was
+    created on a one-node cluster therefore keeps all its followers on that node until you run this command. Writes
+    continue while the followers are moved.
     """
     with CliSession.joined(data_dir) as session:
         output.replaced(session.rebalance(), as_json=as_json)
@@ -438,7 +449,7 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
     "other",
     default="",
     metavar="FOLLOWER",
-    help="The follower to use as the replacement.  [default: chosen by raylite]",
+    help="The follower that takes over from the replaced follower.  [default: chosen by raylite]",
 )
 @data_option
 @json_option
@@ -466,16 +477,16 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
     "--location",
     default="",
     metavar="REGION",
-    help="The region for the primary. If that region has no node, the nearest region with a node is used.  "
-    "[default: this node's region]",
+    help="The region in which to run the database's primary. "
+    "If that region has no node, the nearest region with a node is used.  [default: this node's region]",
 )
 @click.option(
     "--replication",
     default="auto",
     show_default=True,
     metavar="VALUE",
-    help="Where to run read replicas: in every region that has a node (`auto`), nowhere (`disabled`), "
-    f"or in a comma-separated list of regions. {UNKNOWN_REGIONS}",
+    help="Where to run read replicas. Give a comma-separated list of regions, `auto` for every region that has a "
+    f"node, or `disabled` for no replicas. {UNKNOWN_REGIONS}",
 )
 @data_option
 @json_option
@@ -514,8 +525,7 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Show a database's regions, size and replication lag.
 
-    The table has one row for the primary and one for each replica. The command does not wake a hibernating
-    database.
+    The output has one row for the primary and one for each replica. The command does not wake a hibernating database.
     """
     with CliSession.joined(data_dir) as session:
         output.info(session.info(name), as_json=as_json)
@@ -541,7 +551,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     default="ms",
     show_default=True,
     metavar="MEASURE",
-    help="The measure to rank queries by. The measures are listed below.",
+    help=f"The measure to rank queries by: {', '.join(MEASURES)}.",
 )
 @click.option(
     "--count",
@@ -556,11 +566,11 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
 def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
     """Show the most expensive queries and suggest indexes.
 
-    Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows
-    that step of the query plan, and an index if SQLite would use one.
+    Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
+    scan from the query plan. The output suggests an index only if SQLite would use that index.
 
-    The figures cover the primary and all replicas since their processes started. In-process reads (a client reading
-    a replica on its own node) are not counted.
+    The statistics cover the queries that the primary and the replicas have run since their processes started.
+    In-process reads, in which a client reads a local replica's file directly, are not counted.
     """
     with CliSession.joined(data_dir):
         output.insights(found_insights(name, sort_by, count), as_json=as_json)
@@ -605,7 +615,8 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     """Delete a database and all its data.
 
-    If cold storage is on, `raylite undelete` can bring the database back during the retention period.
+    If cold storage is on, `raylite undelete` can bring the database back until the retention period (30 days by
+    default) has passed.
     """
     if not yes:
         click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
@@ -621,7 +632,7 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     "new_name",
     default="",
     metavar="NEW",
-    help="Give the database this name. Required if another database now has the old name.",
+    help="Bring the database back under this name. Required if another database now has the original name.",
 )
 @data_option
 @json_option
@@ -641,7 +652,7 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
             "first-unconstrained": "A read can go to any replica, so it can miss recent writes.",
             "first-primary": "The first query goes to the primary, so it sees every acknowledged write.",
             "always-primary": "Every query goes to the primary.",
-            "a bookmark": "The query sees at least the state at that bookmark.",
+            "a bookmark": "The query sees a state that is at least as new as the bookmark.",
         }
     },
     examples=[
@@ -660,14 +671,15 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     "--file",
     "path",
     type=INPUT,
-    help="A UTF-8 file of SQL to run, or - for standard input. Pipes and symbolic links work.",
+    help="A UTF-8 file of SQL to run, or - for standard input. The path may be a pipe or a symbolic link.",
 )
 @click.option(
     "--session",
     "constraint",
     default=None,
     metavar="VALUE",
-    help="Run one statement in a session, and print the session's bookmark. The values are listed below.",
+    help="Run one statement in a session, and print the session's bookmark. VALUE sets how fresh a read must be: "
+    "first-unconstrained, first-primary, always-primary or a bookmark.",
 )
 @click.option(
     "--at",
@@ -699,8 +711,9 @@ def execute(
     By default the statements run on the primary, and each statement is committed separately. If a statement fails,
     the earlier statements stay committed. To apply a file in one transaction, use `raylite import`.
 
-    If result columns share a name, the table shows all of them. With --json, "results" holds only the last of these
-    columns, and the extra keys "columns" and "rows" hold all of them.
+    If several result columns have the same name, the printed table shows every column. With --json, each object in
+    "results" keeps only the last column of that name, so the output adds the keys "columns" and "rows" with the
+    complete result.
     """
     if (sql is None) == (path is None):
         raise click.UsageError("Give exactly one of --command and --file.")
@@ -733,18 +746,23 @@ main.add_command(simulate)
     "--file",
     "path",
     type=INPUT,
-    help="Load this file of SQL instead of the sample data, or - for standard input. Pipes and symbolic links work.",
+    help="A file of SQL to load instead of the sample data, or - for standard input. "
+    "The path may be a pipe or a symbolic link.",
 )
 @click.option(
     "--regions",
     default="enam,weur,apac",
     show_default=True,
     metavar="REGIONS",
-    help="Comma-separated regions to simulate on this node.",
+    help="Simulate these regions on this machine, as a comma-separated list of names.",
 )
 @wan_option
 @click.option(
-    "--seconds", default=6.0, show_default=True, metavar="SECONDS", help="How long the clients run."
+    "--seconds",
+    default=6.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How many seconds the demo's clients spend writing and reading.",
 )
 @click.option(
     "--data",
@@ -760,12 +778,12 @@ def demo(
 ) -> None:
     """Run a multi-region consistency demo.
 
-    The demo starts a temporary local cluster and loads sample data. Clients in every region then write rows. Each
-    row is read back at once in the writer's session, and from another region with and without the writer's
-    bookmark. Only the reads from another region without the bookmark are allowed to be stale.
+    The demo starts a temporary local cluster and loads sample data. Clients in every region then write rows. Each new
+    row is read immediately in three ways: in the writer's session, from another region with the writer's bookmark, and
+    from another region without a bookmark. Only the third read is allowed to be stale.
 
-    Finally, the demo checks that the primary and all replicas are intact and identical. Exits with status 1 if a
-    check fails.
+    At the end, the demo checks that the primary and all replicas hold intact and identical data. The exit status is 1
+    if a check fails.
     """
     sys.exit(run_demo(path, regions.split(","), wan=wan, seconds=seconds, data_dir=data_dir, as_json=as_json))
 

@@ -99,8 +99,9 @@ async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
             missing.append(migration)
     if _NESTED in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
-            f"the table {TABLE} records {_NESTED!r} without its folder, so that migration could be applied twice",
-            "Add the folder to the record first, replacing FOLDER with its name: "
+            f"the table {TABLE} lists an applied migration as {_NESTED!r} without a folder name, "
+            "so raylite cannot tell which migration was applied and might apply it twice",
+            "Run this SQL first, with the migration's folder name in place of FOLDER: "
             f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'",
         )
     return missing

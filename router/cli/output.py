@@ -120,7 +120,7 @@ def databases(entries: Sequence[DatabaseEntry], *, as_json: bool) -> None:
         }
         for one in entries
     ]
-    table(rows, as_json=as_json)
+    table(rows, as_json=as_json, empty="There are no databases. Run `raylite create NAME` to create one.")
 
 
 def info(found: DatabaseInfo, *, as_json: bool) -> None:
@@ -177,7 +177,7 @@ def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
         }
         for one in found
     ]
-    table(rows, as_json=as_json)
+    table(rows, as_json=as_json, empty="No queries are running.")
 
 
 def system(found: SystemStatus, *, as_json: bool) -> None:
@@ -200,7 +200,8 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
 
 def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
     """Which follower came, by database."""
-    table([{"database": name, "follower": one} for name, one in found.items()], as_json=as_json)
+    rows = [{"database": name, "follower": one} for name, one in found.items()]
+    table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
 def recovered(found: Recovered, *, as_json: bool) -> None:
@@ -213,7 +214,7 @@ def recovered(found: Recovered, *, as_json: bool) -> None:
     console.print(_LATER_WRITES_LOST)
     for unnamed in found.unnamed:
         console.print(
-            f"Database {unnamed} was not recovered, because the recovered catalogue does not list it. "
+            f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
             "Its data remains in cold storage.",
             highlight=False,
         )
@@ -311,12 +312,14 @@ def _result(one: ResultTable, bookmark: str) -> dict[str, object]:
     return shown | ({"bookmark": bookmark} if bookmark else {})
 
 
-def table(rows: Sequence[Mapping[str, object]], *, as_json: bool) -> None:
-    """Rows that all have the same columns."""
+def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
+    """Print rows that all have the same columns. Without rows, people see the sentence `empty` instead of a table."""
     if as_json:
         _json(rows)
-        return
-    _print_table(map(_label, rows[0] if rows else ()), (row.values() for row in rows))
+    elif rows:
+        _print_table(map(_label, rows[0]), (row.values() for row in rows))
+    else:
+        console.print(empty, highlight=False)
 
 
 def _print_table(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:

@@ -20,27 +20,27 @@ from raylite.router.client.background import background
 )
 @argument(
     "names",
-    "The names of one or more databases. Use _registry for raylite's own catalogue.",
+    "The names of one or more databases. Use _registry for raylite's internal catalogue of databases.",
     nargs=-1,
     required=True,
 )
 @click.option(
     "--take-cold-storage",
     is_flag=True,
-    help="Resume uploads to cold storage even though it holds a different history of the database. "
-    "Use this option only on the original system, never on a clone.",
+    help="Resume uploads even though the database's history in cold storage conflicts with the live database. "
+    "Use this option only on the original cluster, never on a cluster that was started from cloned disks.",
 )
 @data_option
 @json_option
 def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Resolve a conflict after a disk was restored or cloned.
+    """Resolve a data conflict from a restored or cloned disk.
 
-    Run this command when `raylite status` reports data loss in a database. The database continues with its current
-    data.
+    Run this command when `raylite status` reports data loss in a database. The command accepts the loss, and the
+    database keeps the data that it has now.
 
-    If a follower holds writes that the database has lost, the command saves that follower's version of the database
-    as a SQLite file. The file is in the folder `lost` of the data directory on the primary's node. The follower
-    then rejoins the database. See docs/operations/recovery.md.
+    If a follower still holds writes that are missing from the live database, the command saves that follower's version
+    of the database as a SQLite file. The file is in the folder `lost` of the data directory on the primary's node. The
+    follower then rejoins the database. See docs/operations/recovery.md.
     """
     rows: list[dict[str, object]] = []
     with CliSession.joined(data_dir):

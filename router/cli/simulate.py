@@ -20,14 +20,21 @@ _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 @click.command(
     cls=Command, deprecated=True, examples=["raylite simulate --seed 100 --seeds 20 --processes 2"]
 )
-@click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="The first random seed.")
+@click.option(
+    "--seed",
+    type=int,
+    default=0,
+    show_default=True,
+    metavar="N",
+    help="The random seed of the first simulation run.",
+)
 @click.option(
     "--seeds",
     type=click.IntRange(1),
     default=1,
     show_default=True,
     metavar="N",
-    help="The number of consecutive seeds to run.",
+    help="The number of simulation runs. The runs use consecutive seeds, starting at --seed.",
 )
 @click.option(
     "--processes",
@@ -41,10 +48,10 @@ _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
     """Run the replication protocol simulator.
 
-    The simulator needs a source checkout of raylite and uses no data directory. Exits with status 1 if any seed
-    violates a guarantee.
+    The simulator needs a source checkout of raylite and uses no data directory. The exit status is 1 if a simulated run
+    violates one of raylite's guarantees.
 
-    Use `just simulate` in the checkout instead of this command.
+    Instead of this command, run `just simulate` in a source checkout of raylite.
     """
     sys.path.insert(0, str(_checkout()))
     simulator = import_module("tests.simulation.core.command")

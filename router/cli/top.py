@@ -27,7 +27,7 @@ _FRAME = 8
 _NOTE_WIDTH = 80
 """Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
 LOAD_COLUMNS: Final = {
-    "database": "The name of the database. `registry` is raylite's own catalogue.",
+    "database": "The name of the database. `registry` is raylite's internal catalogue of databases.",
     "primary": "The region of the primary.",
     "queries per s": "The queries per second on the primary and all replicas.",
     "% from replicas": "The share of the queries that replicas served.",

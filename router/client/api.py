@@ -81,31 +81,33 @@ def init(
     hibernate: float = limits.HIBERNATE_SECONDS,
     retention: float = 0,
 ) -> None:
-    """Join a running raylite system, or start a new system. Do nothing if this process has already joined a system.
+    """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
     `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`, `wan`,
-    `cold`, `hibernate` and `retention` apply only when this call starts the system.
+    `cold`, `hibernate` and `retention` apply only when this call starts raylite.
 
     Args:
-        address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. The default
-            is `RAY_ADDRESS`, then the running cluster that is recorded in the data directory. If there is neither,
-            raylite starts an embedded Ray node, which stops when this process exits.
+        address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. By default,
+            raylite uses `RAY_ADDRESS` if that variable is set, and otherwise the running cluster that is recorded in
+            the data directory. Without either, raylite starts an embedded Ray node, which stops when this process
+            exits.
         data_dir: The data directory. The default is `RAYLITE_DATA`, or `~/.raylite` if that variable is not set.
         regions: The regions to simulate, as names or as a mapping from name to `(latitude, longitude)`. The default
             for an embedded node is `enam`, `weur` and `apac`.
         wan: Whether to delay messages between the simulated regions by realistic round-trip times.
         cold: The location of cold storage: a directory that all nodes share, a URL (`s3://`, `gs://` or `az://`), or
-            `"off"`. The default is the previous setting, or a subdirectory of the data directory for a new system.
+            `"off"`. The default is the previous setting. On the first start, the default is a subdirectory of the data
+            directory.
         hibernate: The number of idle seconds after which a database hibernates. 0 disables hibernation.
-        retention: The number of days of history to keep for time travel. 0 keeps the previous setting, which is 30
-            days for a new system.
+        retention: The number of days of history to keep for time travel. 0 keeps the previous setting, or selects 30
+            days on the first start.
 
     Raises:
-        Unreachable: The Ray cluster or the system did not respond.
-        Unauthorized: This process has a different cluster token from the system.
+        Unreachable: The Ray cluster or raylite did not respond.
+        Unauthorized: This process does not have the secret token that the cluster uses for authentication.
         InvalidName: A region's name or coordinates are invalid.
         ParameterError: `cold`, `hibernate` or `retention` is invalid.
-        NotAllowed: This process was forked after its parent joined a system.
+        NotAllowed: This process was forked from a process that was already connected to raylite.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
 
     Example:
@@ -193,15 +195,15 @@ def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
     that disk.
 
     Args:
-        data_dir: A data directory to keep, which `raylite up --data` can open later. The default is a temporary
-            directory that is deleted when the system stops.
+        data_dir: The directory in which to store the data permanently. `raylite up --data` can open this directory
+            later. The default is a temporary directory that is deleted when the system stops.
 
     Returns:
         A context manager that stops the system on exit. `shutdown` and the exit of the main thread also stop the
         system.
 
     Raises:
-        NotAllowed: This process has already joined a system, or was forked after its parent joined a system.
+        NotAllowed: This process is already connected to raylite, or was forked from a connected process.
 
     Example:
         ```python
@@ -240,13 +242,14 @@ def _ends_with_python() -> None:
 
 
 def shutdown() -> None:
-    """Disconnect this process from raylite, and stop the embedded node or `local` system if this process started it.
+    """Disconnect this process from raylite. If this process started raylite, with `init` or `local`, stop raylite too.
 
     Data is kept, except in the temporary directory of `local`. Existing database handles become unusable. In a forked
     child process, the call does nothing.
 
-    An embedded node first uploads all acknowledged writes to cold storage. If the upload fails, the node stops with a
-    `RuntimeWarning`, and the writes remain in the data directory.
+    If `init` started an embedded Ray node, `shutdown` first uploads all acknowledged writes to cold storage. If the
+    upload fails, `shutdown` issues a `RuntimeWarning` and still stops the node, and the writes remain in the data
+    directory.
     """
     if _process.is_forked:
         return
@@ -308,7 +311,9 @@ def _remove(folder: Path) -> None:
 def connect(
     name: str, *, create: bool = False, region: str | None = None, location_hint: str | None = None
 ) -> Database:
-    """Connect to a database by name. If this process has not joined a system yet, call `init` first.
+    """Connect to a database by name.
+
+    If this process is not yet connected to raylite, `connect` calls `init` automatically.
 
     Args:
         name: The database's name: 1 to 64 ASCII letters, digits, `-` and `_`, starting with a letter or digit.
@@ -322,7 +327,8 @@ def connect(
     Raises:
         DatabaseNotFound: The database does not exist, and `create` is false.
         InvalidName: The name, region or location hint is invalid.
-        Unavailable: The registry did not respond, or too few followers are available to create the database.
+        Unavailable: raylite's registry of databases did not respond, or too few followers are available to create the
+            database.
 
     Example:
         ```python
@@ -400,7 +406,7 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
 
 
 def set_routing_policy(policy: RoutingPolicy | None) -> None:
-    """Set the policy by which every client of the system chooses a replica or the primary for a session's queries.
+    """Set the routing policy, which chooses the replica or primary that serves a session's queries, for all clients.
 
     raylite sends the policy to the clients with cloudpickle. A client that cannot unpickle the policy issues a
     `RuntimeWarning` and uses the default policy.
@@ -411,7 +417,7 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
             `primary`. None restores the default policy, which prefers the nearest candidate.
 
     Raises:
-        Unreachable: The routing actor did not respond.
+        Unreachable: The routing actor, which distributes the policy to the clients, did not respond.
 
     Example:
         ```python

@@ -70,7 +70,9 @@ class Background:
             self.loop.call_soon_threadsafe(_begin, work, answer)
             return _result(answer, float("inf") if seconds is None else seconds)
         except CancelledError:
-            raise OutcomeUnknown("client", "raylite was shut down while the request was in flight") from None
+            raise OutcomeUnknown(
+                "raylite client", "raylite was shut down while the request was in flight"
+            ) from None
         finally:
             answer.cancel()
 
@@ -112,7 +114,7 @@ def _result(answer: Future[T], seconds: float) -> T:
     while not answer.done():
         left = deadline - time.monotonic()
         if left <= 0:
-            raise OutcomeUnknown("client", f"the request did not finish within {seconds:g} s")
+            raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
         with contextlib.suppress(TimeoutError):  # the work's own is raised below
             return answer.result(min(left, _TURN_SECONDS))
     return answer.result()

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from raylite.router.client.runtime import Runtime
 
 FORKED = (
-    "using raylite in a process that was forked after its parent connected",
-    'Start the process as a Ray task or with the "spawn" method of multiprocessing, and connect in that process.',
+    "using raylite in a child process forked from an already connected process",
+    'Use a Ray task or the "spawn" start method of multiprocessing instead, and connect in the new process.',
 )
 """What is refused there, and what to do instead: the connections are the parent's, and threads do not come along."""
 LEFT = (
@@ -228,7 +228,7 @@ class Caller:
             return await asyncio.wait_for(self.connection(actor), seconds)
         except (Unreachable, TimeoutError):
             self._measure(actor, None)
-            raise Unreachable(actor, "the connection attempt failed or timed out") from None
+            raise Unreachable(actor, "the attempt to connect to this actor failed or timed out") from None
 
     async def connection(self, actor: str) -> Connection:
         """The connection to this actor, dialled if there is none; raises `Unreachable`."""

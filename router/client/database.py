@@ -90,7 +90,10 @@ class AsyncDatabase:
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
-        """Create a session that reads from the nearest replica and sees its writes. See `Database.with_session`."""
+        """Create a session that reads from the nearest replica and sees its own writes.
+
+        See `Database.with_session`.
+        """
         state = begin(constraint or FIRST_UNCONSTRAINED)
         return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
 
@@ -186,7 +189,8 @@ class AsyncDatabase:
         try:
             asked = await self._asker.ask(Mode.RUN, (Text("SELECT 1"),), seconds)
         except OutcomeUnknown as error:
-            raise Unreachable(self.name, error.reason) from error
+            what = f"cannot start the export of database {self.name!r}"
+            raise Unreachable(what, error.reason, "Try the export again later.") from error
         return asked.answer.bookmark
 
     async def info(self) -> DatabaseInfo:

@@ -39,7 +39,8 @@ def time_us(moment: Moment) -> int:
         return round(moment * 1_000_000)
     except (ValueError, OverflowError, TypeError, OSError):
         raise ParameterError(
-            f"{moment!r} is neither a bookmark nor a time such as 2026-01-31T12:00:00Z"
+            f"{moment!r} is neither a bookmark nor a valid time",
+            "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, or in seconds since 1970.",
         ) from None
 
 
@@ -48,7 +49,7 @@ def past_time_us(moment: Moment) -> int:
     time, now = time_us(moment), wall_us()
     if time > now + CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
-            f"{as_text(time)} is in the future: this machine's clock reads {as_text(now)}",
+            f"the requested time {as_text(time)} is in the future: this machine's clock reads {as_text(now)}",
             "A time without a zone is read as UTC, and a number as seconds since 1970. "
             "To give a local time, add its UTC offset, as in 2026-01-31T12:00:00+01:00.",
         )

@@ -19,7 +19,9 @@ async def check_region(settings: Settings, region: str) -> None:
     if region in settings.virtual or settings.regions.place(region) is not None:
         return
     if settings.virtual:
-        raise InvalidName(region, f"the available regions are {', '.join(settings.virtual)}")
+        raise InvalidName(
+            region, f"there is no such region; the available regions are {', '.join(settings.virtual)}"
+        )
     labels = sorted({node.region for node in await asked(nodes.live_nodes)})
     if region not in labels:
         message = f"Unknown region {region!r}: the cluster has nodes in {', '.join(labels)}."

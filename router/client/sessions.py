@@ -140,7 +140,7 @@ class TransactionAsker:
                 await self._turn.acquire()
         except TimeoutError:
             raise Unreachable(
-                self._router.name,
+                f"database {self._router.name!r}",
                 "the query timed out waiting for an earlier query in the same transaction",
                 "Wait for the earlier query to finish, then try again.",
             ) from None

@@ -70,7 +70,8 @@ class Meta(msgspec.Struct, frozen=True):
         size_after: The size of the database after the statement, in bytes.
         rows_read: An estimate of the number of rows read, or None if raylite has no estimate.
         rows_written: An estimate of the number of rows written, or None if raylite has no estimate.
-        total_attempts: The number of times that the client sent the query. The value is 0 for an in-process read.
+        total_attempts: The number of times that the client sent the query. The value is 0 if the client read a local
+            replica's file directly.
     """
 
     served_by: str
@@ -128,7 +129,9 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
     Raises `StatementError` for an unknown column, `PartlyApplied` if the statement has written.
     """
     if column is not None and column not in rows.columns:
-        missing = f"the result has no column {column!r}; its columns are {list(rows.columns)}"
+        names = ", ".join(map(repr, rows.columns))
+        present = f"its columns are {names}" if names else "the statement returns no columns"
+        missing = f"the result has no column {column!r}; {present}"
         if rows.meta.changed_db:
             raise PartlyApplied(
                 StatementError.__name__, missing, "The statement ran, and its writes remain in effect."
@@ -166,7 +169,7 @@ class AsyncStatement:
     async def all(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return all of its rows, with metadata. See `Statement.all`.
 
-        `run` and `all` are two names for the same method.
+        `run` is another name for `all`.
         """
         asked = await self.ask(timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
@@ -418,7 +421,7 @@ class SessionAsker:
                 case _:
                     reason = "this query was not run, because the outcome of the session's earlier write is unknown"
                     advice = "Try this query again in the same session when the primary responds."
-                    raise Unreachable(self.router.name, reason, advice) from error
+                    raise Unreachable(f"database {self.router.name!r}", reason, advice) from error
 
     def lose(self, query: Query) -> None:
         """Nobody can say whether this one took effect."""
@@ -500,7 +503,7 @@ class Turn:
                 self._waiting.remove(mine)
             if isinstance(error, TimeoutError):
                 raise Unreachable(
-                    self._name,
+                    f"database {self._name!r}",
                     "the query timed out waiting for an earlier query in the same session",
                     "Try again, or use a separate session for each concurrent query.",
                 ) from None
@@ -556,7 +559,9 @@ def with_rows(sql: str, rows: Iterable[object]) -> Statement:
     text, given = checked(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
     for number, row in enumerate(rows, 1):
         if not (row.__class__ is tuple or _is_row(row)):
-            raise ParameterError(f"row {number}: expected a sequence of values, not {_type_name(row)}")
+            raise ParameterError(
+                f"row {number}: each row of parameters must be a sequence of values, not {_type_name(row)}"
+            )
         given.append(tuple(cast("Sequence[Value]", row)))
     if not _PLAIN.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
@@ -577,7 +582,7 @@ def seconds_of(timeout: object, default: float) -> float:
         raise ParameterError(f"the timeout must be a positive number of seconds, not {timeout!r}")
     if timeout > limits.LONGEST_QUERY_SECONDS:
         raise LimitExceeded(
-            "the timeout", timeout, limits.LONGEST_QUERY_SECONDS, "seconds", "Use a shorter timeout."
+            "the timeout argument", timeout, limits.LONGEST_QUERY_SECONDS, "seconds", "Use a shorter timeout."
         )
     return float(timeout)
 

@@ -59,8 +59,8 @@ class _Waiting:
 class Statement(_Waiting):
     """An immutable SQL statement with its bound values, created by `prepare`. A statement can run any number of times.
 
-    The statement runs in the database, session, transaction or past state that prepared it. SQLite interrupts a
-    statement after 30 seconds of execution, even if the `timeout` argument is larger.
+    A statement runs on the `Database`, `Session`, `Transaction` or `Past` object whose `prepare` method created it.
+    SQLite interrupts a statement after 30 seconds of execution, even if the `timeout` argument is larger.
     """
 
     def __init__(self, inner: AsyncStatement, seconds: float) -> None:
@@ -138,7 +138,7 @@ class Statement(_Waiting):
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     def run(self, *, timeout: float | None = None) -> Result:
-        """Run the statement and return its result. This method is the same as `all`, and is the usual name for writes.
+        """Run the statement and return its result. `run` is identical to `all`, and is conventionally used for writes.
 
         See `Statement.all` for the arguments and errors.
 
@@ -286,8 +286,8 @@ class Session(_Waiting):
         """Make the session's later queries see a state that is at least as new as a bookmark.
 
         Args:
-            bookmark: A bookmark of this database. The value `"first-primary"` instead sends the next query to the
-                primary, so that the session sees every acknowledged write.
+            bookmark: A bookmark of this database. If you pass `"first-primary"` instead of a bookmark, the session
+                sends its next query to the primary and sees every acknowledged write.
 
         Raises:
             BookmarkError: The bookmark is malformed, or belongs to a different database from the session's bookmark.
@@ -333,8 +333,8 @@ class Transaction(_Waiting):
 
     After an SQL error, such as a constraint violation, only the failed statement is rolled back, unless the statement
     uses `OR ROLLBACK`. raylite rolls back the whole transaction after a failover, after 60 seconds in total, or after
-    10 idle seconds. The next statement or the commit then raises `TransactionLost`, and `Database.run_transaction`
-    retries in that case. Only the commit can raise `OutcomeUnknown`.
+    10 idle seconds. The next statement or the commit then raises `TransactionLost`. Use `Database.run_transaction` to
+    retry such a transaction automatically. Only the commit can raise `OutcomeUnknown`.
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
@@ -612,7 +612,7 @@ class Database(_Waiting):
 
         Raises:
             ParameterError: The time is invalid, in the future, or before the earliest restore point.
-            NotAllowed: The system has no cold storage.
+            NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
 
         Example:
@@ -658,8 +658,8 @@ class Database(_Waiting):
     def fork(self, name: str, moment: Moment | None = None) -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
 
-        Forking needs cold storage. The fork shares the existing objects in cold storage instead of copying them. The
-        fork's first query may have to wait while its primary builds the database file.
+        Forking needs cold storage. The fork reuses this database's snapshots and logs in cold storage instead of
+        copying them. The fork's first query may have to wait while its primary builds the database file.
 
         Args:
             name: The name of the new database.
@@ -689,10 +689,10 @@ class Database(_Waiting):
         """Rebuild the database from cold storage in a temporary file, and compare that file with the live database.
 
         Returns:
-            A report whose `problems` field is empty if both copies are intact and identical.
+            A report whose `problems` field is empty if the live database and the rebuilt copy are intact and identical.
 
         Raises:
-            NotAllowed: The system has no cold storage.
+            NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
             Corrupt: The primary's own database file is corrupt.
 
@@ -704,12 +704,12 @@ class Database(_Waiting):
         return background.run(self._inner.verify(), limits.LONGEST_QUERY_SECONDS + limits.START_SECONDS)
 
     def span(self) -> TimeSpan:
-        """Return the earliest and latest points that are available to `at`, `restore` and `fork`.
+        """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
 
         The primary first uploads all committed writes to cold storage, so the latest point is the current state.
 
         Raises:
-            NotAllowed: The system has no cold storage.
+            NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
         """
         return background.run(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
@@ -747,7 +747,7 @@ class Database(_Waiting):
             ParameterError: The file name implies an unsupported format, such as `.csv` or `.gz`; a table does not
                 exist; or `tables`, `schema` or `data` was set for a SQLite file.
             NotAllowed: An SQL dump would include a virtual table.
-            StorageFull: This machine or the serving node has no space for a copy of the database.
+            StorageFull: This machine, or the node that supplies the data, has no space for a copy of the database.
 
         Example:
             ```python
@@ -766,13 +766,14 @@ class Database(_Waiting):
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
 
-        Other writes wait while the primary applies the file. In an SQL dump, foreign keys are checked at the end,
-        `BEGIN` and `COMMIT` do not start separate transactions, and `ROLLBACK` and savepoints are not allowed. A
-        SQLite file must be encoded in UTF-8, and can be imported only into a database that has no tables.
+        Other writes wait while the primary applies the file. For an SQL dump, foreign keys are checked at the end of
+        the import. `BEGIN` and `COMMIT` in the dump do not start separate transactions. `ROLLBACK` and savepoints are
+        not allowed. A SQLite file must be encoded in UTF-8, and can be imported only into a database that has no
+        tables.
 
         Args:
-            path: The input file, whose format is detected from its first bytes. A pipe is first copied to a temporary
-                file.
+            path: The input file, whose format is detected from its first bytes. Input from a pipe is first saved to a
+                temporary file.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the import, in seconds. The default is 3,600.
 
@@ -801,6 +802,6 @@ class Database(_Waiting):
 
         Raises:
             DatabaseNotFound: The database was deleted.
-            Unreachable: The registry did not respond.
+            Unreachable: raylite's registry of databases did not respond.
         """
         return background.run(self._inner.info(), limits.START_SECONDS)

@@ -187,11 +187,11 @@ class Connection:
 
     @property
     def isolation_level(self) -> str | None:
-        """The `sqlite3` setting that controls implicit transactions when `autocommit` has its default value.
+        """How transactions start implicitly, as in `sqlite3`. It applies only if `autocommit` has its default value.
 
-        None commits each statement separately, and assigning None commits the open transaction. The values `""`,
-        `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` are equivalent: the first write starts a serializable
-        transaction.
+        With None, each statement is committed separately. Setting the attribute to None also commits any open
+        transaction. The values `""`, `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` are equivalent: the first write
+        starts a serializable transaction.
         """
         return self._level
 
@@ -205,8 +205,9 @@ class Connection:
     def autocommit(self) -> bool | int:
         """The transaction mode: True, False or `LEGACY_TRANSACTION_CONTROL`, which defers to `isolation_level`.
 
-        True commits each statement separately, and assigning True commits the open transaction. With False, any
-        statement starts a transaction, so even a read blocks other writers until `commit` or `rollback`.
+        With True, each statement is committed separately. Setting the attribute to True also commits any open
+        transaction. With False, any statement starts a transaction, so even a read blocks other writers until `commit`
+        or `rollback`.
         """
         return self._autocommit
 
@@ -218,14 +219,18 @@ class Connection:
 
     @property
     def in_transaction(self) -> bool:
-        """Whether a transaction is open. After a commit violates a constraint, the value is true until `rollback`."""
+        """Whether a transaction is open.
+
+        If `commit` fails because of a constraint violation, the value stays true until you call `rollback`.
+        """
         return self._transaction is not None or isinstance(self._failed, errors.IntegrityError)
 
     @property
     def row_factory(self) -> RowFactory | None:
         """A function that builds each row from the cursor and a tuple of values, or None to return tuples.
 
-        The setting applies to cursors that are created afterwards. `sqlite3.Row` is accepted and replaced by `Row`.
+        The setting applies to cursors that are created afterwards. If you assign `sqlite3.Row`, raylite uses its own
+        compatible `Row` class instead.
         """
         return self._row_factory
 
@@ -237,7 +242,8 @@ class Connection:
     def bookmark(self) -> str:
         """The bookmark of the newest state that the connection has seen, or `""` if it has seen no state yet.
 
-        Pass the bookmark as `consistency` to `raylite.dbapi.connect` to continue from that state elsewhere.
+        Pass the bookmark as `consistency` to `raylite.dbapi.connect` to open another connection that sees at least this
+        state.
         """
         return self._session.bookmark
 
@@ -318,7 +324,7 @@ class Connection:
         Raises:
             IntegrityError: The transaction violated a deferred foreign key and was rolled back.
             OutcomeUnknown: The transaction may or may not have been committed.
-            OperationalError: raylite had rolled back the transaction, or the previous commit failed.
+            OperationalError: raylite has already rolled back the transaction, or the previous commit failed.
         """
         self.check_open()
         if self._autocommit is not True:
@@ -343,9 +349,10 @@ class Connection:
             self._uncommitted.warn()
 
     def create_function(self, name: str, narg: int, func: object, *, deterministic: bool = False) -> None:
-        """Reject a user-defined SQL function, because SQL runs in another process.
+        """Raise `NotSupportedError`, because SQL runs in another process and cannot call your Python functions.
 
-        The names `regexp`, `percentile` and `uuid4` are accepted, and raylite's built-in function is used instead.
+        The names `regexp`, `percentile` and `uuid4` raise no error. For these names, `func` is ignored and SQL uses
+        raylite's built-in function of the same name.
 
         Args:
             name: The name of the SQL function.
@@ -693,7 +700,9 @@ def connect(
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     factory: Callable[..., Connection] = Connection,
 ) -> Connection:
-    """Open a DB-API connection to a database. If this process has not joined a system yet, call `raylite.init` first.
+    """Open a DB-API connection to a database.
+
+    If this process is not yet connected to raylite, `connect` calls `raylite.init` automatically.
 
     Args:
         name: The database's name, or a `raylite.Database` handle.
@@ -708,7 +717,7 @@ def connect(
         factory: A subclass of `Connection` to instantiate.
 
     Raises:
-        OperationalError: The database does not exist, or the system did not respond.
+        OperationalError: The database does not exist, or raylite did not respond.
         ProgrammingError: `name`, `region` or `consistency` is invalid.
 
     Example:

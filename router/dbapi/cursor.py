@@ -127,9 +127,9 @@ class Cursor:
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Self:
         """Run a write statement once for each set of parameters, and return this cursor.
 
-        The sets are sent in chunks of 100,000, and the output of `RETURNING` is discarded. After an error, the failed
-        chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in that
-        transaction. With `autocommit=True` and no open transaction, all chunks are rolled back.
+        The parameter sets are sent in chunks of 100,000, and the output of `RETURNING` is discarded. After an error,
+        the failed chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in
+        that transaction. With `autocommit=True` and no open transaction, all chunks are rolled back.
 
         Args:
             sql: The statement.
@@ -147,8 +147,8 @@ class Cursor:
         """Run an SQL script and return this cursor.
 
         In the default transaction mode, the open transaction is committed first. Unlike in `sqlite3`, the script then
-        runs atomically, unless it contains `BEGIN`, `SAVEPOINT`, or a `PRAGMA` after another kind of statement. If
-        `autocommit` is False, the script becomes part of the current transaction.
+        runs atomically. A script is not atomic if it contains `BEGIN` or `SAVEPOINT`, or if a `PRAGMA` follows a
+        statement that is not a `PRAGMA`. If `autocommit` is False, the script becomes part of the current transaction.
 
         Args:
             sql: Statements separated by semicolons, without parameters.

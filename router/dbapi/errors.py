@@ -56,7 +56,7 @@ class OperationalError(DatabaseError, sqlite3.OperationalError):
     """SQLite rejected a statement, the database is missing or unavailable, or raylite rolled back the transaction.
 
     As in `sqlite3`, the message starts with "database is locked" if a write timed out waiting for another transaction.
-    A write can have taken effect, so check `may_have_applied` before you retry.
+    After some of these errors a write may have taken effect, so check `may_have_applied` before you retry.
     """
 
 
@@ -77,7 +77,10 @@ class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):
 
 
 class OutcomeUnknown(OperationalError):
-    """A write may or may not have been committed. Read on the same connection to find out before you retry it."""
+    """A write may or may not have been committed.
+
+    Before you retry the write, run a query on the same connection to check whether the write took effect.
+    """
 
 
 def is_gone(error: BaseException) -> bool:

@@ -11,7 +11,7 @@ import weakref
 class UncommittedWritesWarning(RuntimeWarning):
     """A connection was closed, garbage collected or left open at exit, and its uncommitted writes were discarded.
 
-    This is not a `ResourceWarning`, because Python hides those by default.
+    This class does not inherit from `ResourceWarning`, because Python hides resource warnings by default.
     """
 
 

@@ -157,7 +157,8 @@ def _chosen(columns: Sequence[Column], name: str) -> Column:
         names = ", ".join(one.name for one in usable)
         remedy = f"Choose one of these columns: {names}" if usable else "Add a numeric column to the query"
         raise ParameterError(
-            f"cannot partition the result, because it has no {wanted} that contains only finite numbers",
+            f"cannot split the query for parallel reads, because its result has no {wanted} "
+            "that contains only finite numbers",
             f"{remedy}. Alternatively, use parallelism=1.",
         )
     return min(found, key=lambda one: one.low is None)

@@ -25,12 +25,12 @@ def read_sql(
 ) -> ray.data.Dataset:
     """Read the result of a query into a Ray Dataset, optionally in parallel from several replicas.
 
-    This function needs the `raylite[data]` extra. The dataset includes every write acknowledged before the call. Each
-    block is limited to 1,000,000 rows and 256 MiB.
+    This function needs the optional dependencies `raylite[data]`. The dataset includes every write acknowledged before
+    the call. Each block of the dataset is limited to 1,000,000 rows and 256 MiB.
 
     If `parallelism` is above 1, all blocks are read at the same bookmark, which needs cold storage. The primary first
-    scans the whole result to find the column types and ranges. The query must be deterministic, because each block
-    runs the query separately.
+    scans the whole result to find the column types and ranges. The query must be deterministic, because it runs
+    separately for each block.
 
     Args:
         sql: A `SELECT` statement.
@@ -46,7 +46,7 @@ def read_sql(
     Raises:
         ParameterError: `parallelism` is out of range, no column is suitable for partitioning, or a column of a
             partitioned result has values of mixed types.
-        NotAllowed: `parallelism` is above 1, and the system has no cold storage.
+        NotAllowed: `parallelism` is above 1, and cold storage is disabled.
         Error: The query failed. See `Statement.all`.
 
     Example:

@@ -84,7 +84,9 @@ class TaskQueue(TaskProcessorAdapter):
         self._stopping = threading.Event()  # for those that work now: what is stopped stays so
 
     def initialize(self, consumer_concurrency: int = 1) -> None:
-        """Connect to the database, and create the database and its task table if necessary. Ray Serve calls this.
+        """Connect to the database, and create the database and its task table if necessary.
+
+        Ray Serve calls this method.
 
         Args:
             consumer_concurrency: The number of tasks that this consumer runs at the same time.
@@ -94,7 +96,9 @@ class TaskQueue(TaskProcessorAdapter):
         self._database.exec(_TABLES)
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
-        """Register the handler for tasks of one name. Ray Serve calls this method for each `@task_handler`.
+        """Register the function that handles tasks with a given name.
+
+        Ray Serve calls this method for each `@task_handler`.
 
         Args:
             func: The function or coroutine function that runs the tasks.
@@ -187,7 +191,8 @@ class TaskQueue(TaskProcessorAdapter):
         """Check that the database responds to a query.
 
         Returns:
-            `[{name: {"ok": "pong"}}]`, where `name` is the database's name.
+            A list that contains one dict. The dict maps the database's name to a dict whose `ok` key has the value
+            `"pong"`.
 
         Raises:
             raylite.Error: The query failed.
@@ -220,7 +225,7 @@ class TaskQueue(TaskProcessorAdapter):
     # For who does it
 
     def start_consumer(self, **_: Any) -> None:
-        """Start the worker threads that run tasks. Ray Serve calls this method, and keyword arguments are ignored."""
+        """Start the worker threads that run tasks. Ray Serve calls this method. Keyword arguments are ignored."""
         if self._workers:
             return
         self._stopping = threading.Event()

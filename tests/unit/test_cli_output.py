@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import partial
 from io import StringIO
 
 import pytest
@@ -11,7 +13,17 @@ from rich.console import Console
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus
-from raylite.router.cli.output import ACTOR_COLUMNS, actors, problem, show, system, table
+from raylite.router.cli.output import (
+    ACTOR_COLUMNS,
+    actors,
+    databases,
+    problem,
+    queries,
+    replaced,
+    show,
+    system,
+    table,
+)
 from raylite.router.cli.progress import kept_from_others
 from raylite.router.cli.session import SystemStatus
 
@@ -129,3 +141,23 @@ def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFi
     with kept_from_others():
         show(facts, as_json=True)
     assert json.loads(capsys.readouterr().out) == facts
+
+
+@pytest.mark.parametrize(
+    ("print_nothing", "expected"),
+    [
+        (partial(databases, []), "There are no databases. Run `raylite create NAME` to create one."),
+        (partial(queries, []), "No queries are running."),
+        (partial(replaced, {}), "No followers needed to be moved."),
+    ],
+    ids=["list", "queries", "rebalance"],
+)
+def test_empty_result_is_a_sentence_for_people_and_an_empty_list_in_json(
+    print_nothing: Callable[..., None], expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with kept_from_others():
+        print_nothing(as_json=False)
+    assert capsys.readouterr().out == f"{expected}\n"
+    with kept_from_others():
+        print_nothing(as_json=True)
+    assert capsys.readouterr().out == "[]\n"
