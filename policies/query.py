@@ -124,7 +124,9 @@ def check(query: Query) -> None:
                 "Split the batch into smaller batches.",
             )
     elif count != 1:
-        raise StatementError(f"a {query.mode} request takes exactly one SQL string, but {count} were given")
+        raise StatementError(
+            f"a request in {str(query.mode)!r} mode takes exactly one SQL string, but {count} were given"
+        )
     script = query.mode is Mode.SCRIPT
     limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
     for statement in query.statements:
@@ -157,7 +159,7 @@ def is_small(params: Sequence[Value]) -> bool:
 def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
     """As `_check_params`, but all at once as long as all is well."""
     if not rows:
-        raise ParameterError("at least one row of parameters is required")
+        raise ParameterError("running a statement for many rows requires at least one row of parameters")
     if len(rows) > limits.MANY_ROWS:
         raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
     values = list(chain.from_iterable(rows))

@@ -37,7 +37,9 @@ class SessionState(msgspec.Struct, frozen=True):
             return self
         seen, known = Bookmark.parse(text), self.bookmark
         if known is not None and seen.history != known.history:
-            raise BookmarkError(text, f"belongs to another database (this session is at {self.text!r})")
+            raise BookmarkError(
+                text, f"belongs to another database (the session's current bookmark is {self.text!r})"
+            )
         if known is not None and seen <= known:
             seen, text = known, self.text
         return SessionState(seen, text, self.stays, self.stays)

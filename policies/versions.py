@@ -32,5 +32,5 @@ def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
         what,
         found,
         f"raylite {RELEASE} reads {supported}",
-        "The data was left unchanged. Install the release that wrote it, or a later one.",
+        "The data was left unchanged. Install the raylite release that wrote the data, or a later release.",
     )

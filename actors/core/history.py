@@ -143,7 +143,7 @@ class Keys:
             found = msgspec.msgpack.decode(notes, type=list[bytes])
         except (ValueError, RecursionError) as error:
             raise Corrupt(
-                "the idempotency keys of a log entry", f"sequence {sequence}", str(error)
+                "the idempotency keys of a log entry", f"sequence number {sequence}", str(error)
             ) from error
         self.remember(sequence, found)
 
@@ -153,8 +153,8 @@ class Keys:
             if len(note) < KEY_BYTES:
                 raise Corrupt(
                     "the idempotency keys of a log entry",
-                    f"sequence {sequence}",
-                    f"a record has only {len(note)} bytes",
+                    f"sequence number {sequence}",
+                    f"a key's record is truncated to {len(note)} bytes",
                 )
             _, before = self._notes.pop(note[:KEY_BYTES], (0, b""))
             self._notes[note[:KEY_BYTES]] = sequence, note
@@ -191,7 +191,11 @@ class Keys:
         try:
             stored = msgspec.msgpack.decode(encoded, type=_Stored)
         except (ValueError, RecursionError) as error:
-            raise Corrupt("the stored idempotency keys", f"sequence {sequence}", str(error)) from error
+            raise Corrupt(
+                "the stored idempotency keys",
+                f"sequence number {sequence}",
+                f"the data cannot be decoded: {error}",
+            ) from error
         _check(stored, sequence)
         keys = cls(stored.floor)
         for at, note in stored.notes:
@@ -204,9 +208,13 @@ def _check(stored: _Stored, sequence: int) -> None:
     sequences = [stored.floor, *(at for at, _ in stored.notes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.floor < 0 or sequences[-1] > sequence:
-        raise Corrupt("the stored idempotency keys", f"sequence {sequence}", "the records are not in order")
+        raise Corrupt(
+            "the stored idempotency keys", f"sequence number {sequence}", "the records are not in order"
+        )
     keys = {note[:KEY_BYTES] for _, note in stored.notes if len(note) >= KEY_BYTES}
     if len(keys) < len(stored.notes):
         raise Corrupt(
-            "the stored idempotency keys", f"sequence {sequence}", "a record has a missing or duplicate key"
+            "the stored idempotency keys",
+            f"sequence number {sequence}",
+            "a record has a missing or duplicate key",
         )

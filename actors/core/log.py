@@ -128,7 +128,11 @@ class LogIndex:
             same_entry = place.sequence == end.sequence and place.epoch == end.epoch
             fits = same_entry and piece.number == last.number + 1
         if not fits or (piece.kind is Kind.MEMBERS) != (piece.members is not None):
-            raise Corrupt("the log", f"entry {place}", f"chunk {piece.number} cannot follow {end}")
+            raise Corrupt(
+                "the database's log",
+                f"entry {place}",
+                f"chunk {piece.number} of this entry is out of order after entry {end}",
+            )
         self.pieces.append(piece)
         count = len(self.pieces)
         self._next[place.digest] = count + self._trimmed
@@ -367,7 +371,7 @@ class HeldLog:
             confirmed = index.find(self.confirmed)
             if confirmed is None or kept < confirmed:
                 raise Corrupt(
-                    "the log",
+                    "the database's log",
                     f"entry {self.confirmed}",
                     "the primary's log conflicts with entries that are already committed",
                 )

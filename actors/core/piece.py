@@ -93,20 +93,28 @@ def encode(header: Header, pages: Pages) -> bytes:
 def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
     """The header and the count of pages; raises `Corrupt` on anything that `encode` does not write."""
     if len(encoded) < _HEADER.size:
-        raise Corrupt("a log chunk", "header", f"the chunk has only {len(encoded)} bytes")
+        raise Corrupt(
+            "a chunk of a log entry",
+            "header",
+            f"the chunk has only {len(encoded)} bytes, too few for a header",
+        )
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
         _HEADER.unpack_from(encoded)
     )
     if not 1 <= version <= VERSION or kind not in _KINDS or flags & ~_LAST or zero:
         where = _where(epoch, sequence, number)
         raise Corrupt(
-            "a log chunk", where, f"the header is invalid (version {version}, kind {kind}, flags {flags})"
+            "a chunk of a log entry",
+            where,
+            f"the header is invalid (version {version}, kind {kind}, flags {flags})",
         )
     expected = _HEADER.size + extra + count * (4 + page_size)
     if len(encoded) != expected:
         where = _where(epoch, sequence, number)
         raise Corrupt(
-            "a log chunk", where, f"the chunk has {len(encoded)} bytes, but its header says {expected}"
+            "a chunk of a log entry",
+            where,
+            f"the chunk has {len(encoded)} bytes, but its header says {expected}",
         )
     blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
     header = Header(
@@ -150,7 +158,7 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
     if not all(one < other for one, other in pairwise((0, *numbers, header.database_pages + 1))):
         where = _where(header.epoch, header.sequence, header.number)
         raise Corrupt(
-            "a log chunk",
+            "a chunk of a log entry",
             where,
             f"the page numbers are out of order or outside the range 1 to {header.database_pages}",
         )
@@ -182,9 +190,9 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
         raise Corrupt(
-            "the log",
+            "the database's log",
             f"epoch {header.epoch}, sequence {header.sequence}",
-            f"the entry cannot follow {previous}",
+            f"the entry is out of order after entry {previous}",
         )
     place = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
     members = decode_members(header.extra) if header.kind is Kind.MEMBERS else None
@@ -207,7 +215,7 @@ def check_end(pieces: Sequence[Piece], end: Bookmark) -> None:
         raise Corrupt(
             "a replication message",
             f"entry {end}",
-            f"the log chunks in the message end at {pieces[-1].place} instead",
+            f"the message should end at this entry, but its data ends at entry {pieces[-1].place}",
         )
 
 
@@ -231,7 +239,11 @@ def decode_members(extra: bytes) -> Members:
     try:
         return msgspec.msgpack.decode(extra, type=Members)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("a membership change in the log", "list of followers", str(error)) from error
+        raise Corrupt(
+            "a log entry that changes the followers",
+            "list of followers",
+            f"the list cannot be decoded: {error}",
+        ) from error
 
 
 class Span(msgspec.Struct, frozen=True):

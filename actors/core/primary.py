@@ -70,7 +70,9 @@ class Gate(Generic[T]):
             return True
         if len(self._heap) >= self.bound:
             raise Overloaded(
-                f"the output gate is full ({self.bound:,} responses are waiting for a quorum)", self.bound
+                f"the primary's output gate is full "
+                f"({self.bound:,} responses are waiting for a quorum to confirm writes)",
+                self.bound,
             )
         self._arrivals += 1
         heapq.heappush(self._heap, (sequence, self._arrivals, waiter))
@@ -244,11 +246,14 @@ class Queries:
     def _outcome_unknown(self) -> OutcomeUnknown:
         if self._over:
             return OutcomeUnknown(
-                self.name, "the primary stopped or was replaced before a quorum confirmed the write"
+                self.name,
+                "the database's primary stopped or was replaced before a quorum confirmed the write",
             )
         low = ", ".join(self._leader.voters.low)
         full = f" (no disk space left on {low})" if low else ""
-        return OutcomeUnknown(self.name, f"too few durability followers confirmed the write in time{full}")
+        return OutcomeUnknown(
+            self.name, f"too few of the database's durability followers confirmed the write in time{full}"
+        )
 
     def _unavailable(self) -> Unavailable | StorageFull:
         if self._over:

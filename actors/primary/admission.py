@@ -176,7 +176,7 @@ class Admission:
             self._fail(asked, self._stopped())
 
     def _stopped(self) -> NoReply:
-        return NoReply(self._relay.core.name, "the primary stopped before it responded")
+        return NoReply(self._relay.core.name, "the database's primary stopped before it responded")
 
     def _queue_full(self) -> Overloaded:
         name, limit = self._relay.core.name, limits.WAITING_QUERIES // 2
@@ -295,7 +295,7 @@ class Admission:
         elif isinstance(error, Error):  # this process ends: another one may run those that have not begun
             for asked in turn:
                 is_cause = asked.query is self._file.engine.under_way
-                reason = f"another query in the same group commit failed: {error.summary}"
+                reason = f"another query that was to commit together with this one failed: {error.summary}"
                 self._fail(asked, error if is_cause else Unreachable("the primary", reason))
         else:
             raise error

@@ -102,7 +102,9 @@ class _Ground:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise Unreachable("cold storage", "the primary stopped before it could send the request")
+            raise Unreachable(
+                "cannot use cold storage", "the primary stopped before it could send the request"
+            )
 
     def close(self) -> None:
         """What has not begun does not begin; whoever runs is not waited for."""
@@ -461,11 +463,14 @@ class ConfirmedLog:
         found = await self._relay.read(after, confirmed=True)
         if isinstance(found, m.Missing):
             raise Corrupt(
-                "the log", f"entry {after}", f"the followers' logs start at {found.base} and lack this entry"
+                "the database's log",
+                f"entry {after}",
+                f"the followers' logs start at {found.base} and lack this entry",
             )
         if not found.pieces:
             raise Unreachable(
-                "the durability followers", f"no follower that responds has the log entries after {after}"
+                "cannot read the database's log",
+                f"no follower that responds has the log entries after {after}",
             )
         return found.pieces
 

@@ -117,7 +117,9 @@ class WalReader:
             count = min(CHUNK_FRAMES, frames + 1 - first)
             data = os.pread(self._fd, count * FRAME_BYTES, end)
             if len(data) != count * FRAME_BYTES:
-                raise Corrupt("the WAL", f"frame {first}", f"the file ends before frame {frames}")
+                raise Corrupt(
+                    "the primary's SQLite WAL file", f"frame {first}", f"the file ends before frame {frames}"
+                )
             end += len(data)
             self._recent = Recent(first, data)
             for frame in range(first, first + count):
@@ -127,16 +129,17 @@ class WalReader:
                 )
                 if salts != self._header.salts or ends_before or not page:
                     raise Corrupt(
-                        "the WAL",
+                        "the primary's SQLite WAL file",
                         f"frame {frame}",
                         f"the frame is not part of the transaction that ends at frame {frames}",
                     )
                 latest[page] = frame
         if not database_pages:
             raise Corrupt(
-                "the WAL",
+                "the primary's SQLite WAL file",
                 f"frame {frames}",
-                f"the frame is not a commit frame (the previous commit is at frame {self._frames})",
+                "SQLite reported a commit at this frame, but the frame does not end a new transaction "
+                f"(the previous commit is at frame {self._frames})",
             )
         self._frames = frames
         self._first_page = latest.get(1, self._first_page)
@@ -155,7 +158,9 @@ class WalReader:
             return recent.data[offset : offset + PAGE_SIZE]
         page = os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES)
         if len(page) != PAGE_SIZE:
-            raise Corrupt("the WAL", f"frame {frame}", "the file ends before this frame")
+            raise Corrupt(
+                "the primary's SQLite WAL file", f"frame {frame}", "the file ends before this frame"
+            )
         return page
 
     def first_page(self) -> bytes | None:
@@ -313,7 +318,7 @@ class PrimaryFile:
         while commits.ended < begun:
             if boottime() > deadline:
                 raise Unreachable(
-                    str(self.database),
+                    "the primary",
                     "the read timed out waiting for a concurrent write to be added to the log",
                 )
             machine.here.sleep(pause)
@@ -370,7 +375,9 @@ class PrimaryFile:
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
         if self._keys.may_have_forgotten(sequence):
-            return self._ran(Execution([], False, KeyForgotten(str(self.database))), tail)
+            return self._ran(
+                Execution([], False, KeyForgotten(f"the database with id {query.database}")), tail
+            )
         return None
 
     def _notes(self, executions: Sequence[Execution]) -> bytes:
@@ -440,7 +447,11 @@ def decode_outcome(encoded: bytes) -> Execution:
             check_values(one.rows)
         return Execution(found.results, found.wrote, errors.decode(*found.error) if found.error else None)
     except (ValueError, TypeError, RecursionError) as error:
-        raise Corrupt("the stored result of a write", f"{len(encoded)} bytes", str(error)) from error
+        raise Corrupt(
+            "the result that the primary saved for retries of a write",
+            f"{len(encoded)} bytes",
+            f"the result cannot be decoded: {error}",
+        ) from error
 
 
 class Replacement:

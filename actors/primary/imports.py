@@ -54,7 +54,9 @@ class Import:
     def begin(self, seconds: float) -> None:
         """From now on it runs; raises `OutcomeUnknown` if it did before."""
         if self.begun:
-            raise OutcomeUnknown(self.database, "this import has already been started")
+            raise OutcomeUnknown(
+                f"the database with id {self.database}", "this import has already been started"
+            )
         self.begun = True
         self.stop = Stop(min(seconds, limits.LONGEST_QUERY_SECONDS))
         self.load = Load(self.file.path, self.kind, self.stop.check)
@@ -62,10 +64,12 @@ class Import:
     async def write(self, request: WriteImport) -> None:
         """Takes bytes of the file."""
         if self.begun:
-            raise OutcomeUnknown(self.database, "this import has already been started")
+            raise OutcomeUnknown(
+                f"the database with id {self.database}", "this import has already been started"
+            )
         if request.offset < 0 or request.offset + len(request.data) > self.size:
             raise ParameterError(
-                f"the chunk at offset {request.offset} does not fit in the import file of {self.size} bytes"
+                f"the uploaded chunk at offset {request.offset} does not fit in the import file of {self.size} bytes"
             )
         await threads.run(self.file.write, request.data, request.offset)
 
@@ -73,7 +77,7 @@ class Import:
         """Raises `ParameterError` unless what was written is what was sent."""
         if await threads.run(self.file.digest, self.stop.check) != digest:
             raise ParameterError(
-                "the file changed while it was being uploaded, so its checksum does not match",
+                "the import file changed while it was being uploaded, so its checksum does not match",
                 "Stop writing to the file, then import it again.",
             )
 
@@ -198,7 +202,7 @@ class PrimaryTransfers:
             return self._imports.answer(request, connection)
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
             return self._exports.answer(request)
-        raise Unreachable(self._name, "the primary no longer has this import")
+        raise Unreachable(self._name, "the primary no longer has this import", "Start the import again.")
 
     async def stop(self) -> None:
         """Ends what is under way."""

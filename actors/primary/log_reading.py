@@ -38,7 +38,7 @@ class LogReading:
                 return await self._read(after, confirmed)
         except TimeoutError:
             raise Unreachable(
-                "the durability followers",
+                "cannot read the database's log",
                 f"no follower responded to a request for log entries within {limits.CALL_SECONDS:g} s",
             ) from None
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
@@ -22,6 +23,12 @@ from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable
 from raylite.policies.quorum import Member, Members
+
+_NO_SPARE: Final = "no spare follower is available"
+_SPARE_ADVICE: Final = (
+    "A spare must respond, have free disk space and accept this database's log. "
+    "Check the other followers with `raylite status`, or add a node"
+)
 
 
 class Replacing:
@@ -65,17 +72,24 @@ class Replacing:
             async with asyncio.timeout(limits.REPLACING_SECONDS):
                 while follower in self._names():
                     if self.problem:
-                        raise Unreachable(f"cannot replace {follower}", self.problem)
+                        raise self._failure(follower)
                     await asyncio.sleep(limits.REJOIN_SECONDS / 20)
         except TimeoutError:
             raise Unreachable(
-                f"the replacement for {follower}",
+                f"the replacement of {follower} is not finished",
                 f"the new follower did not catch up within {limits.REPLACING_SECONDS:g} s",
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
             self._wanted.pop(follower, None)
         return next(iter(self._names() - before), "")
+
+    def _failure(self, follower: str) -> Unreachable:
+        """Return the error for a replacement that `problem` prevents."""
+        what = f"cannot replace {follower}"
+        if self.problem == _no_spare(follower):
+            return Unreachable(what, _NO_SPARE, f"{_SPARE_ADVICE}.")
+        return Unreachable(what, self.problem)
 
     def _names(self) -> set[str]:
         leader = self._relay.core.leader
@@ -124,10 +138,7 @@ class Replacing:
             self._passed_over.add(newcomer.follower)
         name = wanted or await self._choose(leader, gone)
         if not name:
-            return (
-                f"no spare follower is available to replace {gone.follower}. A spare must respond, have free disk "
-                "space and accept this database's log. Check the other followers with `raylite status`, or add a node"
-            )
+            return _no_spare(gone.follower)
         try:
             reply = await self._ask(name, m.Join(leader.database))
         except Error:
@@ -221,3 +232,7 @@ class Rejoining:
             return
         if isinstance(reply, m.Joined):
             self._relay.replace_member(lost, Member(lost.follower, reply.incarnation))
+
+
+def _no_spare(follower: str) -> str:
+    return f"{_NO_SPARE} to replace {follower}. {_SPARE_ADVICE}"

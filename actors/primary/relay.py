@@ -400,9 +400,9 @@ class Relay:
             self._carry_out(self.core.tick(boottime()))
             if self.core.is_stranded(boottime()):
                 raise Unreachable(
-                    self.core.name,
+                    f"database {self.core.name!r}",
                     "the primary is restarting, because no follower that responds has the log "
-                    "that it adopted during failover",
+                    "that the primary chose during failover",
                 )
             await asyncio.sleep(limits.LEASE_SECONDS / 20)
 

@@ -57,7 +57,7 @@ async def _reach(read: Read, advance: Advance, generation: Generation, place: Bo
         raise Corrupt(
             "the database file",
             f"entry {generation.goal}",
-            f"the file may contain pages from log entries after {place}",
+            f"the file may contain changes that are newer than the last entry of the log, {place}",
         )
     return generation
 
@@ -74,7 +74,7 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     generation = await threads.run(advance, generation, base)
     if generation.certain == behind:
         raise Unreachable(
-            "cold storage",
+            "cannot rebuild the database file",
             f"the log entries after {behind} are not in cold storage, and the followers have already discarded them. "
             "If cold storage was moved or switched off, restart raylite with the original cold storage",
         )

@@ -155,7 +155,9 @@ class Transactions:
             return one
         if one is None or one.timer is None or query.step < one.step + (not commits):
             unknown = (
-                _NOT_OPEN if one is None else "the primary received one of its queries twice or out of order"
+                _NOT_OPEN
+                if one is None
+                else "the primary received a query of this transaction twice or out of order"
             )
             raise TransactionLost(self._name, self._ended.get(name, unknown))
         one.timer.cancel()

@@ -85,7 +85,7 @@ USE_SAVEPOINT: Final = (
 _INSIDE: Final = "A query can access only its own database. Connect to each database separately."
 _NO_FILES: Final = "SQL cannot load code or access files on the server."
 _EXPORT: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
-_D1: Final = "Cloudflare D1 rejects this too, and the HTTP API follows D1's rules."
+_D1: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
 _TEMPORARY: Final = "Use an ordinary table or a WITH clause instead."
 
 _ALWAYS: Final = frozenset(
@@ -200,7 +200,7 @@ class Authorizer:
             name = (second or "").lower()
             return NotAllowed(f"the function {name}", _NO_FILES) if name in _FUNCTIONS else None
         if first.lower() == _OPTIMIZE:
-            return NotAllowed(f"the table {_OPTIMIZE}", "Run `PRAGMA optimize` instead.")
+            return NotAllowed(f"querying the table {_OPTIMIZE}", "Run `PRAGMA optimize` instead.")
         if action == apsw.SQLITE_PRAGMA:
             return self._pragma(first.lower(), second, database)
         if action in {apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT}:
@@ -238,12 +238,13 @@ class Authorizer:
 
 def _of_d1(action: int, first: str, second: str | None) -> NotAllowed | None:
     if action == apsw.SQLITE_PRAGMA and not d1_rules.pragma_passes(first.lower(), second):
-        return NotAllowed(f"PRAGMA {first}", _D1)
+        shown = first if second is None else f"{first}={second[:40]}"
+        return NotAllowed(f"running PRAGMA {shown} over HTTP", _D1)
     if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.module_passes(second or ""):
-        return NotAllowed(f"the virtual table module {second}", _D1)
+        return NotAllowed(f"creating a virtual table with module {second!r} over HTTP", _D1)
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
     if action in _SCHEMA and not d1_rules.name_passes(name or ""):
-        return NotAllowed(f"the name {name}", _D1)
+        return NotAllowed(f"using the reserved name {name!r} over HTTP", _D1)
     return None
 
 

@@ -229,16 +229,18 @@ class Engine:
             for query in queries:
                 self.under_way = query if boottime() < until else None
                 if self.under_way is None:
-                    raise Interrupted("what runs together")
+                    raise Interrupted("the group commit")
                 check(query)
                 self._trace.start(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._dialects.speaking(query.dialect):
                     self._run_within(query)
                 if self._trace.wrote and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
-                    raise apsw.ConstraintError("by itself it fails, though a later one may put it right")
+                    raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
                 held += self._trace.bytes
                 if held > limits.TOGETHER_BYTES:
-                    raise LimitExceeded("all results", held, limits.TOGETHER_BYTES, "bytes")
+                    raise LimitExceeded(
+                        "the total size of a group commit's results", held, limits.TOGETHER_BYTES, "bytes"
+                    )
                 ran.append((self._trace.done, self._trace.wrote))
             self._own.once(COMMIT)
             committed = True
@@ -295,7 +297,7 @@ class Engine:
                 return frames, copied
             # SQLite knows no WAL before its first read.
             self._own.number("SELECT count(*) FROM sqlite_schema")
-        raise Corrupt("the database file", self._path, "SQLite cannot find the WAL")
+        raise Corrupt("the database file", self._path, "SQLite cannot find the database's WAL file")
 
     @property
     def commits(self) -> Commits:
@@ -360,7 +362,8 @@ class Engine:
         mode = self._own.repeatable("PRAGMA journal_mode")
         if mode != [("wal",)] and not self._judges:
             connection.close(True)
-            raise Corrupt("the database file", self._path, f"the journal mode is {mode}, not WAL")
+            reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
+            raise Corrupt("the database file", self._path, reason)
         self._size = Size(self._path, connection, self._own, self._reader)
         self._commits.noted = self._size.committed
 
@@ -392,7 +395,7 @@ class Engine:
             self._own.once(BEGIN)
             self.is_open = True
         if not self.is_open:
-            raise TransactionLost(self._path, "the transaction is not open")
+            raise TransactionLost(query.database, "the transaction had ended before this query arrived")
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
@@ -558,7 +561,7 @@ class Engine:
 
     def _given_up(self) -> Error:
         return Unreachable(
-            self._path,
+            f"the database file {self._path}",
             "the primary no longer uses this file, because an earlier write could not be added to the log",
         )
 

@@ -57,16 +57,16 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
     if code == apsw.SQLITE_CORRUPT_VTAB:  # of FTS5, when its content was changed without its index
-        message += " (a virtual table's index does not match its content; rebuild the index)"
+        message += ". A virtual table's index does not match its content, so rebuild the index"
         return StatementError(message, code, offset_of(error))
     if isinstance(error, _CORRUPT) or code in _UNREADABLE:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return _too_large()
     if isinstance(error, _DISK):
-        return StorageFull(path, f"{message} (SQLite error code {code})")
+        return StorageFull(f"the database file {path}", f"{message} (SQLite error code {code})")
     if isinstance(error, _BUSY):
-        return Unreachable(path, message)
+        return Unreachable(f"SQLite cannot access {path}", message)
     if isinstance(error, apsw.TooBigError):
         message += (
             f": the limits are {limits.SQL_BYTES:,} bytes per SQL statement, {limits.ROW_BYTES:,} per row and "

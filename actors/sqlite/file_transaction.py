@@ -103,8 +103,8 @@ class FileTransaction:
         """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
         if self._awaits_commit:
             raise StatementError(
-                "the file ends inside a transaction, so it may be truncated: "
-                "get a complete copy, or add the missing COMMIT"
+                "the SQL file ends inside a transaction, so the file may be truncated. "
+                "Import a complete copy, or add the missing COMMIT"
             )
         self._check_foreign_keys()
         self._own.once("COMMIT")

@@ -118,7 +118,7 @@ class LoadingEngine(Engine):
         self._run_script(text.sql)
         if not self._connection.in_transaction:
             raise Unreachable(
-                "the import",
+                "the import failed",
                 "a statement in the file ended the transaction that the import runs in",
                 "Remove that statement, then import the file again.",
             )
@@ -151,8 +151,8 @@ def _located(error: Error, text: Text, at: int) -> Error:
     """The error of the statement that begins at this character, if it is one, with its line in the file."""
     rest = text.sql[at:]
     begin = len(text.sql) - len(rest.lstrip())
-    where = f"line {text.line + text.sql.count(chr(10), 0, begin)} of the file"
-    if isinstance(error, StatementError) and "of the file" not in error.message:
+    where = f"line {text.line + text.sql.count(chr(10), 0, begin)} of the SQL file"
+    if isinstance(error, StatementError) and "of the SQL file" not in error.message:
         return type(error)(f"{where}: {error.message}", error.code, error.offset)
     if isinstance(error, NotAllowed):
         instead = error.instead
@@ -165,6 +165,7 @@ def _located(error: Error, text: Text, at: int) -> Error:
 _WANTED: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """What connections that are open on the target, here and at replicas, cannot take another value of."""
 _AS_SQL: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
+IMPORT_INTACT: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _RESERVED_AT: Final = 20
 _PROGRESS_STEPS: Final = 100_000
 
@@ -218,7 +219,8 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     with translated(load.path), load.path.open("rb") as file:
         if file.read(_RESERVED_AT + 1)[_RESERVED_AT:] != b"\0":
             raise ParameterError(
-                "the SQLite file reserves bytes in each page for an extension, such as encryption or checksums",
+                "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
+                "such as encryption or checksums",
                 _AS_SQL,
             )
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
@@ -228,7 +230,7 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     try:
         _judge(viewed(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
-        raise ParameterError(f"the SQLite file is corrupt: {error}") from error
+        raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
     except apsw.InterruptError:
         raise stopped[0] from None
     finally:
@@ -240,8 +242,14 @@ def _judge(source: Connection) -> None:
         [(found,)] = source.execute(f"PRAGMA {name}")
         if found != wanted:
             raise ParameterError(
-                f"the SQLite file's {name} is {found!r}, but raylite requires {wanted!r}", _AS_SQL
+                f"cannot import the SQLite file: its {name} is {found!r}, but raylite requires {wanted!r}",
+                _AS_SQL,
             )
     problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
     if problems != ["ok"]:
-        raise ParameterError(f"the SQLite file is corrupt: {'; '.join(problems)}")
+        # SQLite puts several problems into one row, after a heading such as "*** in database main ***".
+        lines = [line for row in problems for line in row.splitlines() if not line.startswith("***")]
+        raise ParameterError(
+            f"the SQLite file is corrupt: it fails `PRAGMA integrity_check` (first problem: {lines[0]})",
+            IMPORT_INTACT,
+        )

@@ -108,7 +108,9 @@ class LongReads:
 
     def _read(self, reader: _Reader, query: Query, deadline: float) -> Found:
         if self._closing:
-            raise Unreachable(self._name, "the database file is being closed")
+            raise Unreachable(
+                f"database {self._name!r}", "the read cannot run, because the database file is being closed"
+            )
         began = boottime()
         execution = reader.execute(query, deadline - began, self._last_row_id())
         if execution.forward:

@@ -77,7 +77,10 @@ class Snapshot:
         def advanced(size: int) -> None:
             if self._wal_bytes() >= self._most_wal_bytes:
                 most = self._most_wal_bytes
-                what = f"copying {self._database} was aborted, because concurrent writes grew its WAL to {most:,} bytes"
+                what = (
+                    f"copying the database file {self._database} was aborted, "
+                    f"because concurrent writes grew its WAL to {most:,} bytes"
+                )
                 raise Overloaded(what, most, "Try again when the database receives fewer writes.")
             copied(size)
 

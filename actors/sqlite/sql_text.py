@@ -104,7 +104,7 @@ def _pieces(file: BinaryIO) -> Iterator[bytes]:
         waiting = waiting[at:]
         if len(waiting) > limits.SQL_BYTES:
             raise LimitExceeded(
-                f"the statement at line {line} of the file",
+                f"the statement at line {line} of the SQL file",
                 len(waiting),
                 limits.SQL_BYTES,
                 "bytes",
@@ -151,7 +151,7 @@ def _check_line_endings(piece: bytes, line: int) -> None:
         if kind == b"--" and _TEXT_AFTER_CR.search(piece, at, end):
             where = line + piece.count(b"\n", 0, at)
             raise StatementError(
-                f"line {where} of the file has a comment that ends in a bare carriage return, so SQLite would "
+                f"line {where} of the SQL file has a comment that ends in a bare carriage return, so SQLite would "
                 "skip the text after it: convert the line endings to LF or CRLF"
             )
         at = end
@@ -161,9 +161,11 @@ def _decoded(piece: bytes, line: int) -> str:
     nul = piece.find(b"\0")
     if nul >= 0:
         where = line + piece.count(b"\n", 0, nul)
-        raise StatementError(f"line {where} of the file contains a NUL character")
+        raise StatementError(f"line {where} of the SQL file contains a NUL character")
     try:
         return piece.decode()
     except UnicodeDecodeError as error:
         where = line + piece.count(b"\n", 0, error.start)
-        raise StatementError(f"line {where} of the file contains bytes that are not valid UTF-8") from error
+        raise StatementError(
+            f"line {where} of the SQL file contains bytes that are not valid UTF-8"
+        ) from error

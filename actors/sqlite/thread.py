@@ -61,7 +61,7 @@ class _Job(Generic[T]):
             self._error = error
 
     def refuse(self, name: str) -> None:
-        self._error = Unreachable(name, "the database thread is stopping")
+        self._error = _stopping_error(name)
 
     def give_up(self, error: Error) -> None:
         """Tells who waits, though the thread has not ended it; from the loop."""
@@ -190,7 +190,7 @@ class DatabaseThread:
         future that is cancelled before its job's turn keeps that from running; later it only drops the result.
         """
         if self._stopping:
-            raise Unreachable(self._name, "the database thread is stopping")
+            raise _stopping_error(self._name)
         future: asyncio.Future[T] = self._loop.create_future()
         self.waiting += 1
         self._put(holder, _Job(job, future))
@@ -218,7 +218,7 @@ class DatabaseThread:
         assert not self.waiting, "its thread may be using what the job does"
         assert self.holder is None, "what it has done may be taken back"
         if self._stopping:
-            raise Unreachable(self._name, "the database thread is stopping")
+            raise _stopping_error(self._name)
         if self._bounded is not None:
             self._bounded.on_loop = True
         try:
@@ -232,7 +232,8 @@ class DatabaseThread:
         """As `run`, for a client: raises `Overloaded` when `limit` jobs wait or run already."""
         if self.waiting >= self._limit:
             raise Overloaded(
-                f"the query queue of thread {self._name!r} is full ({self._limit:,} queries)", self._limit
+                f"the query queue of the SQLite thread {self._name!r} is full ({self._limit:,} queries)",
+                self._limit,
             )
         return self.run(job)
 
@@ -254,7 +255,10 @@ class DatabaseThread:
         try:
             await asyncio.wait_for(asyncio.shield(self._stopped), seconds)
         except TimeoutError:
-            raise Unreachable(self._name, f"the database thread did not stop within {seconds:g} s") from None
+            raise Unreachable(
+                "cannot close the database",
+                f"the SQLite thread {self._name!r} did not stop within {seconds:g} s",
+            ) from None
         self._thread.join()
 
     def _main(self) -> None:
@@ -298,7 +302,7 @@ class DatabaseThread:
         running = self._running
         if late > limits.STUCK_SECONDS and running is not None:
             error = LimitExceeded(
-                "the time needed to interrupt a timed-out statement",
+                "the time that SQLite needed to interrupt a timed-out statement",
                 round(late, 3),
                 limits.STUCK_SECONDS,
                 "seconds",
@@ -334,3 +338,7 @@ class DatabaseThread:
 
 def _ignore(_: Error) -> None:
     """Nobody wants to hear of it, or somebody has."""
+
+
+def _stopping_error(name: str) -> Unreachable:
+    return Unreachable("the database is closing", f"the SQLite thread {name!r} is stopping")

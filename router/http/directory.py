@@ -93,7 +93,7 @@ class Directory:
         request.state.database = body.name
         if body.jurisdiction is not None:
             instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
-            raise NotAllowed(f"jurisdiction {body.jurisdiction!r}", instead)
+            raise NotAllowed(f"creating a database with jurisdiction {body.jurisdiction!r}", instead)
         hint = _region(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
         made = await self._management.create(new_name(body.name), hint, mode)

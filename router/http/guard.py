@@ -116,7 +116,7 @@ class Guard:
             # A defect of raylite. Clients repeat a 500 by themselves, and this may have been a write.
             _LOGGER.exception("internal error while handling an HTTP request")
             outcome = f"internal error ({type(error).__name__})"
-            reason = f"{outcome}; the gateway's log has the traceback"
+            reason = f"the gateway had an {outcome}, and its log has the traceback"
             response = failed(OutcomeUnknown(_subject(request) or "raylite", reason))
         finally:
             if rule.act and (refused or not rule.refusals_only):

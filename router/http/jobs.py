@@ -130,12 +130,14 @@ class Job(Generic[T]):
         if not self.task.done():
             return None
         if self.task.cancelled():
-            return OutcomeUnknown("import or export", "the gateway stopped the job before it finished")
+            return OutcomeUnknown(
+                "the import or export job", "the gateway stopped the job before it finished"
+            )
         error = self.task.exception()
         if error is None or isinstance(error, Error):
             return error
         reason = f"internal error ({type(error).__name__}); the gateway's log has the traceback"
-        return OutcomeUnknown("import or export", reason)
+        return OutcomeUnknown("the import or export job", reason)
 
     @property
     def problem(self) -> str | None:

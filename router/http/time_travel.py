@@ -82,5 +82,7 @@ async def _newest(database: AsyncDatabase) -> str:
     try:
         await session.prepare("SELECT 1").run()
     except OutcomeUnknown as error:
-        raise Unreachable(database.name, error.reason) from error
+        raise Unreachable(
+            f"cannot read the current bookmark of database {database.name!r}", error.reason
+        ) from error
     return session.bookmark

@@ -84,7 +84,8 @@ class TokenAuthorizer:
         if self._waiting.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
             waiting = self._waiting.total()
             raise Overloaded(
-                f"too many requests with unknown tokens are waiting for a token check ({waiting})", waiting
+                f"too many requests ({waiting}) are waiting for the gateway to look up unknown tokens",
+                waiting,
             )
         called_at = time.monotonic()
         self._waiting[token_id] += 1

@@ -266,7 +266,9 @@ class Errand:
     # Trouble
 
     def _take_trouble(self) -> None:
-        self._last: Error = Unreachable(self._name, "the location of the primary is not known")
+        self._last: Error = Unreachable(
+            f"database {self._name!r}", "the location of the primary is not known"
+        )
         self._task = self._loop.create_task(self._run())
 
     async def _run(self) -> None:
@@ -462,7 +464,7 @@ class Errand:
             return OutcomeUnknown(self._name, f"{late}. {_SEE_STATUS}")
         if self._doubt is not None:
             return self._unknown(self._doubt, timed_out=True)
-        return Unreachable(self._name, late) if silent else self._verdict()
+        return Unreachable(f"database {self._name!r}", late) if silent else self._verdict()
 
     def _verdict(self) -> Error:
         """What the caller gets whose time is up."""
@@ -472,7 +474,7 @@ class Errand:
             return unknown
         if isinstance(self._last, LOST):
             reason = f"the query timed out after {self._query.seconds:g} s. Last error: {self._last.summary}"
-            return Unreachable(self._name, reason, f"{_SEE_STATUS}, then try again.")
+            return Unreachable(f"database {self._name!r}", reason, f"{_SEE_STATUS}, then try again.")
         return self._last
 
     def _unknown(self, doubt: OutcomeUnknown, *, timed_out: bool = False) -> OutcomeUnknown:

@@ -74,7 +74,9 @@ class Exporter:
 
     async def _fetch(self, image: Path) -> tuple[str, str]:
         """Copies the database here, from the nearest copy that can; its actor and the bookmark."""
-        last: Error = Unreachable(self._router.name, "no primary or replica is available for the export")
+        last: Error = Unreachable(
+            f"database {self._router.name!r}", "no primary or replica is available for the export"
+        )
         began = asyncio.get_running_loop().time()
         for failures in count():
             for actor in await self._router.copies():

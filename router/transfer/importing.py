@@ -20,6 +20,7 @@ from raylite.actors import machine
 from raylite.actors.sqlite.connection import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.load import IMPORT_INTACT
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -91,7 +92,9 @@ class Importer:
             try:
                 await on_thread(partial(_take, path, ready, self._stop), self._stop)
             except Corrupt as error:
-                raise ParameterError(f"the SQLite file {name} is corrupt: {error.reason}") from error
+                raise ParameterError(
+                    f"the SQLite file {name} is corrupt: {error.reason}", IMPORT_INTACT
+                ) from error
             kind, size = await on_thread(partial(_examine, ready), self._stop)
             return await self._move(ready, kind, size)
 
@@ -124,7 +127,7 @@ class Importer:
             try:
                 await way.send(WriteImport(opened.transfer, offset, data))
             except NoReply as error:
-                raise Unreachable(way.actor, error.reason) from error
+                raise Unreachable(f"cannot upload the import file to {way.actor}", error.reason) from error
             done += len(data)
             self._watch(Step("sending", done, opened.size))
 
@@ -138,7 +141,9 @@ class Importer:
                 await self._look(way, request, size, running)
             reply = running.result()
         except NoReply as error:
-            raise OutcomeUnknown(self._router.name, error.summary) from error
+            raise OutcomeUnknown(
+                self._router.name, f"the import got no response ({error.summary})"
+            ) from error
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
@@ -174,7 +179,7 @@ def _examine(path: Path) -> tuple[Kind, int]:
             kind = Kind.SQLITE if file.read(len(_SQLITE)) == _SQLITE else Kind.SQL
             size = file.seek(0, os.SEEK_END)
     except OSError as error:
-        raise ParameterError(f"{path} cannot be read: {error.strerror}") from error
+        raise ParameterError(f"the import file {path} cannot be read: {error.strerror}") from error
     if size > limits.TRANSFER_BYTES:
         raise LimitExceeded(f"the file {path}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT)
     return kind, size

@@ -101,7 +101,7 @@ class Way:
         try:
             reply = await self.send(request)
         except NoReply as error:
-            raise Unreachable(self.actor, error.reason) from error
+            raise Unreachable(f"the file transfer with {self.actor} failed", error.reason) from error
         if not isinstance(reply, kind):
             reason = f"unexpected response {type(reply).__name__} to the request {type(request).__name__}"
             raise Unreachable(self.actor, reason)
@@ -180,7 +180,8 @@ def beside(path: Path) -> Generator[Path]:
         left = path.with_name(f"{path.name}{end}")
         if left.exists() and left.stat().st_size:
             raise ParameterError(
-                f"cannot export to {path}: {left} shows that the database there is in use or was not closed cleanly",
+                f"cannot export to {path}: the SQLite database at that path is in use or was not closed cleanly, "
+                f"because {left.name} exists",
                 "Close that database, or export to another path.",
             )
     temporary = path.with_name(f".{path.name}.{token_hex(4)}")

@@ -54,7 +54,7 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
     try:
         descriptor = _open(stream, os.O_RDONLY, stop)
     except OSError as error:
-        raise ParameterError(f"{stream} cannot be read: {error.strerror}") from error
+        raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
     try:
         with translated(target), target.open("xb") as file:
             while True:
@@ -65,14 +65,17 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
                 size += len(block)
                 if size > limits.TRANSFER_BYTES:
                     raise LimitExceeded(
-                        f"the input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
+                        f"the import input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
                     )
                 file.write(block)
                 watch(Step("reading", size, 0))
     finally:
         os.close(descriptor)
     if not size:
-        raise ParameterError(f"no data was read from {stream}", "Check the command that writes to the pipe.")
+        raise ParameterError(
+            f"there is nothing to import, because no data was read from {stream}",
+            "Check the command that writes to the pipe.",
+        )
 
 
 def send(source: Path, stream: Path, stop: Stop) -> None:
@@ -90,7 +93,7 @@ def send(source: Path, stream: Path, stop: Stop) -> None:
             os.close(descriptor)
     except OSError as error:
         raise ParameterError(
-            f"{stream} cannot be written: {error.strerror}. The export is incomplete after {size} bytes"
+            f"the export is incomplete after {size} bytes, because {stream} cannot be written: {error.strerror}"
         ) from error
 
 
