@@ -26,7 +26,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, Tally, UnderWay
-from raylite.policies.system import REGISTRY, Settings
+from raylite.policies.system import REGISTRY, ROUTING, Settings
 
 Hold = Callable[[Coroutine[object, object, None]], object]
 """Runs a background task that belongs to an actor; if it fails, so does the actor."""
@@ -322,3 +322,8 @@ class CalledRegistrar:
         """See `Registrar.rest`."""
         found: bool = await self._call(REGISTRY, "rest", database_id, seconds=2 * limits.SETTLE_SECONDS)
         return found
+
+
+def actor_in_words(actor: str) -> str:
+    """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
+    return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)

@@ -114,7 +114,7 @@ class Transfers(Generic[T]):
         found = self._held.get(key)
         if found is None:
             raise Unreachable(
-                f"{self._owner}: transfer {key}",
+                f"transfer {key} on {self._owner}",
                 "the import or export was cancelled, because it was idle for too long or the actor restarted",
                 "Start the import or export again.",
             )

@@ -156,12 +156,12 @@ class DataDirectory:
                 with suppress(FileExistsError):
                     self.set_registry_members(members)
             if self.registry_members() != members:
-                reason = (
-                    "the nodes have different lists, because the system's first start was interrupted twice. "
-                    "Delete this file on the node that was offline during the second attempt"
+                raise Corrupt(
+                    "the list of followers that store the catalogue of databases",
+                    str(self.path / "registry.json"),
+                    "the nodes have different lists, because the system's first start was interrupted twice",
+                    "Delete this file on the node that was offline during the second attempt.",
                 )
-                what = "the list of the registry's initial followers"
-                raise Corrupt(what, str(self.path / "registry.json"), reason)
         if next_follower > self._next_follower():
             self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))
 
@@ -266,7 +266,9 @@ class DataDirectory:
         try:
             return msgspec.json.decode(path.read_bytes(), type=kind)
         except (ValueError, RecursionError) as error:
-            raise Corrupt("a file of the data directory", str(path), str(error)) from error
+            raise Corrupt(
+                "a file of the data directory", str(path), "the file is not valid JSON in the expected format"
+            ) from error
 
     def _create(self, name: str, data: bytes) -> None:
         """Writes a file that must not exist, whole or not at all, and syncs it; raises `FileExistsError`."""
@@ -311,7 +313,11 @@ def _journal(path: Path, number: int) -> Journal | None:
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:
-        raise Corrupt("the owner file of a follower's journal", str(path / OWNER), str(error)) from error
+        raise Corrupt(
+            "a follower's journal directory",
+            str(path / OWNER),
+            "the file that identifies the follower cannot be decoded",
+        ) from error
     stat = path.stat()
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return Journal(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

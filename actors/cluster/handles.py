@@ -42,7 +42,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
 from raylite.actors.registry.supervision import replace_if_hung
 from raylite.actors.replica.replica import Replica, ReplicaConfig
-from raylite.actors.service import CalledRegistrar, Registrar
+from raylite.actors.service import CalledRegistrar, Registrar, actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
@@ -83,9 +83,11 @@ async def call(actor: str, method: str, *arguments: object, seconds: float = lim
             return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
     except (ValueError, RayActorError) as error:
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
-        raise Unreachable(actor, reason) from error
+        raise Unreachable(actor_in_words(actor), reason) from error
     except TimeoutError as error:
-        raise Unreachable(actor, f"no response to the {method!r} request within {seconds:g} s") from error
+        raise Unreachable(
+            actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
+        ) from error
     except RayError as error:
         raise cause_of(error, actor) from error
 
@@ -96,7 +98,9 @@ def changing(name: str) -> Generator[None]:
     try:
         yield
     except Unreachable as error:
-        raise OutcomeUnknown(name, error.summary) from error
+        raise OutcomeUnknown(
+            name, f"raylite could not confirm the requested change ({error.summary})"
+        ) from error
 
 
 _lookups = ThreadPoolExecutor(8, "raylite-lookup")
@@ -107,7 +111,9 @@ def _found(actor: str) -> Any:
     """The actor of this name. A registry that somebody ended, and then could not start anew, is started."""
     if not ray.is_initialized():  # asked for an actor, Ray would start a cluster by itself
         raise Unreachable(
-            actor, "this process has disconnected from the Ray cluster", "Connect to raylite again."
+            actor_in_words(actor),
+            "the actor cannot be reached, because this process has disconnected from the Ray cluster",
+            "Connect to raylite again.",
         )
     try:
         return ray.get_actor(actor, namespace=NAMESPACE)
@@ -124,7 +130,9 @@ async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
             if await asyncio.shield(_revival(registry)):
-                raise Unreachable(REGISTRY, "the actor did not respond and has been restarted")
+                raise Unreachable(
+                    actor_in_words(REGISTRY), "the actor did not respond and has been restarted"
+                )
         return waiting.result()
     finally:
         waiting.cancel()

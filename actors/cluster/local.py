@@ -24,6 +24,7 @@ from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
 from raylite.actors.replica.replica import Replica, ReplicaConfig
+from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
@@ -168,18 +169,22 @@ class LocalSystem:
                     return await work
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
         except TimeoutError:
-            raise Unreachable(actor, f"no response to the {method!r} request within {seconds:g} s") from None
+            raise Unreachable(
+                actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
+            ) from None
 
     async def _answer(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._services.get(actor)
         if service is None:
-            raise Unreachable(actor, "the actor is not running")
+            raise Unreachable(actor_in_words(actor), "the actor is not running")
         try:
             return await getattr(service, method)(*arguments)
         except Error:
             raise
         except Exception as error:
-            raise Unreachable(actor, f"the {method!r} request failed with {error!r}") from error
+            raise Unreachable(
+                actor_in_words(actor), f"the {method!r} request failed with {type(error).__name__}: {error}"
+            ) from error
 
     async def stop(self) -> None:
         """Ends all actors: who asks others first, followers last. Another process may own the directory then."""

@@ -28,7 +28,7 @@ from raylite.actors.cluster import compatibility, ray_node
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
-from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
+from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import NAMESPACE, Node, RegistryPlan, SystemRecord
 from raylite.policies.versions import PROTOCOL
@@ -102,7 +102,8 @@ def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     if len(done) < len(nodes):
         raise Unreachable(
             "the Ray cluster",
-            f"only {len(done)} of {len(nodes)} nodes confirmed that they moved the old system's files aside",
+            f"only {len(done)} of {len(nodes)} nodes confirmed that they moved "
+            f"the previous raylite system's files aside",
             "Check the nodes with `ray status`, then run the same command again.",
         )
 
@@ -166,9 +167,11 @@ def on_nodes(
 
 
 def _problem(cause: object) -> str:
-    """Describe why a node's data directory cannot be used. A version error keeps its upgrade instructions."""
+    """Describe why a node's data directory cannot be used. Advice that is specific to the error is kept."""
     if isinstance(cause, UnsupportedVersion):
         return str(cause)
+    if isinstance(cause, Corrupt) and cause.advice != Corrupt.advice:
+        return f"{cause.summary}. {cause.advice.removesuffix('.')}"
     return cause.summary if isinstance(cause, Error) else f"cannot use the data directory: {cause}"
 
 

@@ -23,6 +23,7 @@ from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylite.actors.cluster.nodes import NO_REGION, NODE_LABEL, REGION_LABEL, incompatible_nodes, live_nodes
+from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
@@ -107,7 +108,7 @@ async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | No
     try:
         handle = await asyncio.to_thread(ray.get_actor, actor, namespace=NAMESPACE)
     except ValueError as error:
-        raise Unreachable(actor, "the actor is not running") from error
+        raise Unreachable(actor_in_words(actor), "the actor is not running") from error
     try:
         async with asyncio.timeout(seconds):
             answer: bytes = await handle.ask.remote(encode_payload(payload))
@@ -138,7 +139,7 @@ def cause_of(error: RayError, actor: str) -> Error:
     cause = getattr(error, "cause", None)
     if isinstance(cause, Error):
         return cause
-    return Unreachable(actor, f"the call failed: {str(error).splitlines()[-1]}")
+    return Unreachable(actor_in_words(actor), f"the call failed: {str(error).splitlines()[-1]}")
 
 
 _gauges: dict[str, Any] = {}
@@ -166,7 +167,7 @@ async def first_answer(ask: Callable[[], Coroutine[object, object, T]], actor: s
                     return (answered or list(done))[0].result()
     except TimeoutError as error:
         reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
-        raise Unreachable(actor, reason) from error
+        raise Unreachable(actor_in_words(actor), reason) from error
     finally:
         for one in asked:
             one.cancel()

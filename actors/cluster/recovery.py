@@ -62,10 +62,16 @@ def _decided(address: str) -> SystemRecord:
     store = open_store(address)
     owner = marker.read(store)
     if not owner.registry_id:
-        raise Corrupt("cold storage", marker.NAME, "the marker file does not name the catalogue's database")
+        raise Corrupt(
+            "cold storage",
+            f"marker file `{marker.NAME}`",
+            "the file does not say where the catalogue of databases is stored",
+        )
     rebuilt = rebuilt_of(Archive(store, owner.registry_id))
     if rebuilt.bookmark == str(origin(owner.registry_id)):
-        raise Corrupt("cold storage", names.folder(owner.registry_id), "the catalogue was never uploaded")
+        raise Corrupt(
+            "cold storage", names.folder(owner.registry_id), "the catalogue of databases was never uploaded"
+        )
     return SystemRecord(
         RECORD_VERSION,
         token_hex(16),

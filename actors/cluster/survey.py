@@ -101,8 +101,10 @@ def doubles(holdings: Holdings) -> list[Corrupt]:
     for number, holders in sorted(_holders(holdings).items()):
         if len({journal.inode for _, journal in holders}) > 1:
             places = " and ".join(f"{journal.path} on node {node[:8]}" for node, journal in holders)
-            reason = f"there are copies of the journal in {places}. Keep only the newest copy"
-            found.append(Corrupt("a follower's journal", follower_name(number), reason))
+            reason = f"the journal exists more than once, in {places}"
+            found.append(
+                Corrupt("a follower's journal", follower_name(number), reason, "Keep only the newest copy.")
+            )
     return found
 
 
@@ -149,7 +151,7 @@ def followers_of(sites: Sequence[Site], settings: Settings, start: Start, *, spa
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
     nodes.remember(RegistryPlan(plan.record, plan.members, everybody, settings))
-    problems = (*problems, *in_words(failed), *(one.summary for one in doubles(found)))
+    problems = (*problems, *in_words(failed), *(f"{one.summary}. {one.advice}" for one in doubles(found)))
     return Survey(everybody, problems, tuple(node.id for node in alive if node.id not in holdings))
 
 

@@ -381,7 +381,7 @@ def disks_of(
     if failed and (is_new or all_of_them):  # that disk may have what counts
         reasons = "; ".join(survey.in_words(failed))
         raise Unreachable(
-            "the Ray cluster", f"could not read every node's data directory: {reasons}", _CHECK_NODES
+            "the Ray cluster", f"the data directory of some nodes could not be read ({reasons})", _CHECK_NODES
         )
     # This directory need not be the one that this node's actors use, but it knows which numbers were used.
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
@@ -424,7 +424,8 @@ def _join_registry(
     ]
     if len(named) < limits.FOLLOWERS:
         reason = (
-            f"only {len(named)} of the {limits.FOLLOWERS} required followers could create the catalogue's log"
+            f"only {len(named)} of the {limits.FOLLOWERS} required followers could create "
+            "a log for the catalogue of databases"
         )
         raise Unreachable("the registry", reason, _CHECK_NODES)
     members = Members(tuple(named))
@@ -450,7 +451,8 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
     if not any(isinstance(one, m.Holding) and one.tail.sequence for one in held):
         raise Unreachable(
             "the registry",
-            f"only {founded} of {len(founding)} followers can open the catalogue's log, which is not a quorum",
+            f"only {founded} of {len(founding)} followers can read the catalogue of databases, "
+            f"which is not a quorum",
             "Start the nodes that hold the other followers' journals. If those journals are lost or corrupt, "
             "run `raylite recover` to rebuild the system from cold storage.",
         )

@@ -6,6 +6,7 @@ snapshots come after that. It never believes a listing alone: what counts is wha
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
@@ -50,9 +51,9 @@ class Held(msgspec.Struct, frozen=True):
             raise Corrupt(
                 "cold storage",
                 names.folder(self.manifest.state.database_id),
-                f"objects between {self.newest.bookmark} and {self.gap} are missing or corrupt",
-                "Restore them from a backup if you have one. A database that is in use recovers without them in "
-                "about an hour. For any other database, you can delete that segment and all later segments, which "
+                f"log segments between bookmark {self.newest.bookmark} and {self.gap} are missing or corrupt",
+                "Restore the segments from a backup if you have one. A database that is in use recovers without "
+                "them in about an hour. For any other database, you can delete all segments after the gap, which "
                 "loses their writes, and try again.",
             )
 
@@ -161,11 +162,13 @@ class Archive:
             if chain := self.lead(manifest.state.bookmark, goal, without):
                 return Plan(goal, manifest, chain)
         if problems or without:
-            reason = "; ".join(problems.values()) or "the intact objects are not enough to restore this state"
-            raise Corrupt("cold storage", f"history up to {goal}", reason)
+            reason = "too few objects are intact to restore the database to this bookmark"
+            if problems:
+                reason += f" ({self._listed(problems)})"
+            raise Corrupt("cold storage", f"history up to bookmark {goal}", reason)
         raise BookmarkError(
             str(goal),
-            "is not in the history that cold storage keeps of this database",
+            "is not in this database's history in cold storage",
             "`raylite time-travel info` shows the range that can be restored.",
         )
 
@@ -202,7 +205,8 @@ class Archive:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
             if problems:
-                raise Corrupt("cold storage", names.folder(self.database_id), "; ".join(problems.values()))
+                reason = f"none of the database's snapshots can be used ({self._listed(problems)})"
+                raise Corrupt("cold storage", names.folder(self.database_id), reason)
             return None
         problem = f"the log in cold storage has a gap after {best.chain.end}"
         behind = [name for name, _ in self.segments() if name.reach > best.chain.reach]
@@ -211,6 +215,11 @@ class Archive:
             problems=(*problems.values(), problem),
             gap=min(map(str, behind), default="the end of the log"),
         )
+
+    def _listed(self, problems: dict[str, str]) -> str:
+        """List corrupt objects for another `Corrupt` error, with names relative to the database's folder."""
+        folder = f"{names.folder(self.database_id)}/"
+        return "; ".join(without_prefix(problem).removeprefix(folder) for problem in problems.values())
 
     def _held(self, manifest: Manifest, chain: Chain, sizes: dict[str, int]) -> Held:
         last = self.last_whole(chain.steps)
@@ -242,6 +251,11 @@ class Archive:
             return chain if start == goal else None
         last = self.last_whole(chain.steps[-1:])
         return chain if last and last.place == goal else None
+
+
+def without_prefix(summary: str) -> str:
+    """Shorten the summary of a `Corrupt` error in cold storage to "object: reason", to quote it in another."""
+    return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
 
 
 def _parsed_segment(name: str) -> SegmentName | None:

@@ -48,7 +48,7 @@ def advance(archive: Archive, generation: Generation, until: Bookmark | None = N
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
             raise Unreachable(
                 f"cold storage {archive.store.address}",
-                f"the stored log continues after {until}, so another primary has taken over",
+                f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         generation = _reach(archive, generation, goal)
         if boottime() - began < COLD_NEAR_SECONDS:

@@ -40,10 +40,12 @@ def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
 def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
     """How long the envelope is that begins with `head`; raises `Corrupt` if none does."""
     if len(head) < ENVELOPE_BYTES:
-        raise Corrupt("cold storage", where, f"header is truncated ({len(head)} bytes)")
+        raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
     found, _, length = _FIXED.unpack_from(head)
     if found != magic:
-        raise Corrupt("cold storage", where, f"unexpected magic number {found!r}")
+        raise Corrupt(
+            "cold storage", where, f"the object starts with the wrong magic number (0x{found.hex()})"
+        )
     return ENVELOPE_BYTES + int(length)
 
 
@@ -65,14 +67,14 @@ def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = V
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
-        raise Corrupt("cold storage", where, f"header cannot be decoded: {error}") from error
+        raise Corrupt("cold storage", where, "the object's header has an invalid structure") from error
 
 
 def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> T:
     """The body of an envelope that is a whole object."""
     body, size = unseal(magic, data, kind, where, newest)
     if size != len(data):
-        raise Corrupt("cold storage", where, f"object has {len(data)} bytes, expected {size}")
+        raise Corrupt("cold storage", where, f"the object has {len(data)} bytes, expected {size}")
     return body
 
 
@@ -88,10 +90,14 @@ def unpack(frame: bytes, size: int, where: str) -> bytes:
     """
     try:
         if zstandard.frame_content_size(frame) != size:
-            raise Corrupt("cold storage", where, f"zstd frame does not declare the expected {size} bytes")
+            raise Corrupt(
+                "cold storage",
+                where,
+                f"the compressed data does not declare the expected size of {size} bytes",
+            )
         data = zstandard.ZstdDecompressor().decompress(frame, max_output_size=size)
     except zstandard.ZstdError as error:
         raise Corrupt("cold storage", where, f"decompression failed: {error}") from error
     if len(data) != size:
-        raise Corrupt("cold storage", where, f"zstd frame has {len(data)} bytes, expected {size}")
+        raise Corrupt("cold storage", where, f"the decompressed data has {len(data)} bytes, expected {size}")
     return data

@@ -86,8 +86,8 @@ class FolderStore(ObjectStore):
             found = b""
         if self._marker not in (b"", found):
             reason = (
-                "the marker file is missing or has changed, so the directory was replaced or its disk "
-                "is not mounted"
+                "the marker file that identifies this storage is missing or has changed, "
+                "so the directory was replaced or its disk is not mounted"
             )
             raise Unreachable(
                 f"cold storage {self.address}",

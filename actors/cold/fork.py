@@ -58,7 +58,8 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     _check_still_there(archive, plan)
     if clock() > end:
         raise Unreachable(
-            f"cold storage {archive.store.address}", f"the fork timed out after {COLD_RUN_SECONDS:g} s"
+            f"cold storage {archive.store.address}",
+            f"copying the database for a fork timed out after {COLD_RUN_SECONDS:g} s",
         )
     return write_manifest(archive.store, manifest)
 
@@ -98,6 +99,6 @@ def _check_still_there(archive: Archive, plan: Plan) -> None:
     except Corrupt as error:
         raise BookmarkError(
             str(plan.goal),
-            "is no longer in the history that cold storage keeps of this database",
+            "is no longer in this database's history in cold storage",
             "`raylite time-travel info` shows the range that can be restored.",
         ) from error

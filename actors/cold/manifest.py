@@ -120,27 +120,32 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
             raise Corrupt(
                 "cold storage",
                 where,
-                f"manifest of database {state.database_id[:200]!r} does not match its object name",
+                f"the snapshot's contents (database id {state.database_id[:200]!r}) do not match its object name",
             )
         if state.bookmark.history != origin(state.database_id).history:
-            raise Corrupt("cold storage", where, "manifest has a bookmark of another database")
+            raise Corrupt("cold storage", where, "the snapshot has a bookmark of another database")
         if state.page_size != PAGE_SIZE or state.database_pages < 1 or not self.chunks:
             raise Corrupt(
                 "cold storage",
                 where,
-                f"manifest has an invalid size ({state.database_pages} pages of {state.page_size} bytes in "
+                f"the snapshot records an invalid database size "
+                f"({state.database_pages} pages of {state.page_size} bytes in "
                 f"{len(self.chunks)} chunks)",
             )
         if any(one.pages < 1 or len(one.digest) != CHUNK_DIGEST_BYTES for one in self.chunks):
-            raise Corrupt("cold storage", where, "manifest lists an empty chunk or an invalid digest")
+            raise Corrupt(
+                "cold storage", where, "the snapshot lists a chunk with no pages or with an invalid checksum"
+            )
         if not self.tails and sum(one.pages for one in self.chunks) != state.database_pages:
             raise Corrupt(
-                "cold storage", where, f"manifest's chunks do not add up to {state.database_pages} pages"
+                "cold storage", where, f"the snapshot's chunks do not add up to {state.database_pages} pages"
             )
         try:
             _ = self.objects, self.owners  # what cannot be the name of an object shows here
         except ParameterError as error:
-            raise Corrupt("cold storage", where, error.summary) from error
+            raise Corrupt(
+                "cold storage", where, f"the snapshot's metadata is invalid: {error.summary}"
+            ) from error
 
 
 def read_manifest(store: Store, name: SnapshotName) -> Manifest:

@@ -111,7 +111,8 @@ def _required(store: Store) -> _Newest:
     if found is None:
         raise Unreachable(
             f"cold storage {store.address}",
-            "raylite's marker file was not found, so the location is wrong or is not shared with this node",
+            "the marker file that identifies raylite's cold storage was not found, so the location is wrong "
+            "or is not shared with this node",
             "Check the path or URL. Every node must see the same storage at the location given to "
             "`raylite up --cold`.",
         )

@@ -120,10 +120,12 @@ class SegmentName(msgspec.Struct, frozen=True):
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS:
-            raise Corrupt("cold storage", name, "invalid name for a log segment")
+            raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
         last, after = _bookmark(parts[0], name), _bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
-            raise Corrupt("cold storage", name, "log segment's name has an empty or reversed range")
+            raise Corrupt(
+                "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
+            )
         return cls(database_id, after, last, _time(parts[2], name), _ENDS[parts[3]])
 
 
@@ -148,7 +150,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
-            raise Corrupt("cold storage", name, "invalid name for a snapshot")
+            raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot")
         return cls(database_id, _bookmark(parts[0], name), _time(parts[1], name))
 
 
@@ -162,7 +164,8 @@ class ChunkName(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if _RUN.fullmatch(self.run) is None or len(self.digest) != CHUNK_DIGEST_BYTES:
             raise ParameterError(
-                f"invalid chunk name (run {self.run[:40]!r}, digest of {len(self.digest)} bytes)"
+                f"a snapshot chunk in cold storage has an invalid name (upload id {self.run[:40]!r}, "
+                f"checksum of {len(self.digest)} bytes)"
             )
 
     def __str__(self) -> str:
@@ -172,7 +175,7 @@ class ChunkName(msgspec.Struct, frozen=True):
 def _split(name: str) -> tuple[str, str, str]:
     parts = name.split("/")
     if len(parts) != 4 or parts[0] != DATABASES or not is_id(parts[1]):
-        raise Corrupt("cold storage", name, "invalid name for a database object")
+        raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot or log segment")
     return parts[1], parts[2], parts[3]
 
 
@@ -180,7 +183,7 @@ def _bookmark(text: str, name: str) -> Bookmark:
     try:
         return Bookmark.parse(text)
     except BookmarkError as error:
-        raise Corrupt("cold storage", name, error.summary) from error
+        raise Corrupt("cold storage", name, "the object's name contains a malformed bookmark") from error
 
 
 def _time(text: str, name: str) -> int:

@@ -24,6 +24,7 @@ from obstore.store import from_url
 
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.machine import token_hex
+from raylite.actors.os_errors import describe_cause
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.policies.limits import (
@@ -79,7 +80,8 @@ class ObjectStore:
                 if self._create(name, data):
                     return
             reason = (
-                f"{name} was not stored: {COLD_CONFLICT_ATTEMPTS} attempts conflicted with other requests"
+                f"object {name} was not stored, "
+                f"because {COLD_CONFLICT_ATTEMPTS} attempts conflicted with other requests"
             )
             raise Unreachable(f"cold storage {self._address}", reason)
 
@@ -173,7 +175,7 @@ class ObjectStore:
 def translated(address: str, error: Exception) -> Error:
     """What an error of `obstore` or of the system means to whoever uses cold storage."""
     said = _SAID.search(str(error))
-    text = f"{said[1]}: {said[2]}" if said else _first_line(error)
+    text = f"{said[1]}: {said[2]}" if said else _first_line(error, address)
     found = _OS_ERROR.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
     if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _REFUSED:
@@ -183,7 +185,7 @@ def translated(address: str, error: Exception) -> Error:
         )
     if number in _FULL:
         return StorageFull(f"cold storage {address}", text)
-    return Unreachable(f"cold storage {address}", text)
+    return Unreachable(f"cold storage {address}", f"a request failed: {text}")
 
 
 @functools.lru_cache(maxsize=16)
@@ -199,7 +201,10 @@ def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore
     try:
         backend = from_url(address, client_options=options, retry_config=retries)
     except (BaseError, ValueError) as error:
-        raise ParameterError(f"cold storage {address} cannot be used: {_first_line(error)}") from error
+        raise ParameterError(
+            f"cold storage {address} cannot be opened: {_first_line(error, address)}",
+            "Check the URL and the storage provider's environment variables.",
+        ) from error
     return ObjectStore(address, backend, seconds + 1)
 
 
@@ -207,8 +212,8 @@ OPENERS: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(("s3", 
 """Who opens the store at a URL, by its scheme; a simulation has one more."""
 
 
-def _first_line(error: Exception) -> str:
-    return str(error).partition("\n")[0][:_TEXT_CHARACTERS]
+def _first_line(error: Exception, address: str) -> str:
+    return describe_cause(error, address).partition("\n")[0][:_TEXT_CHARACTERS]
 
 
 def _plain_http() -> bool:

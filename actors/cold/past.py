@@ -143,7 +143,11 @@ def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
         with closing(Engine.past(live)) as engine:
             damage = engine.integrity_check()
         if damage:
-            return Corrupt("the primary's copy", str(goal), damage[0])
+            return Corrupt(
+                "the primary's database file",
+                f"at bookmark {goal}",
+                f"SQLite's integrity check failed: {damage[0]}",
+            )
     return found
 
 

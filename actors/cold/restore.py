@@ -50,7 +50,8 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
         except (BookmarkError, Corrupt) as error:
             if not damaged:
                 raise
-            raise Corrupt("cold storage", f"history up to {goal}", "; ".join(damaged.values())) from error
+            reason = f"the restore needs objects that cannot be used ({'; '.join(damaged.values())})"
+            raise Corrupt("cold storage", f"history up to bookmark {goal}", reason) from error
         try:
             return write(archive, plan, files, path)
         except Corrupt as error:
@@ -163,15 +164,17 @@ class _Writing:
         goal = self._plan.goal
         if self._place.digest != goal.digest:
             raise Corrupt(
-                "cold storage", str(goal), f"the restore reached a different log entry, {self._place}"
+                "cold storage",
+                f"history up to bookmark {goal}",
+                f"the restore ended at a different bookmark, {self._place}",
             )
         head = self._files.pread(self._descriptor, len(_MAGIC), 0)
         size = self._files.size(self._descriptor)
         if head != _MAGIC or size != self._pages * PAGE_SIZE:
             raise Corrupt(
                 "cold storage",
-                str(goal),
-                f"the restored file is not a valid SQLite database ({size} bytes, header {head!r})",
+                f"history up to bookmark {goal}",
+                f"the restored file ({size:,} bytes) has the wrong size or no valid SQLite header",
             )
 
 

@@ -59,7 +59,7 @@ class Retention:
         if seconds < COLD_GRACE_SECONDS:
             least = COLD_GRACE_SECONDS / 3600
             raise ParameterError(
-                f"a retention of {seconds / 3600:g} hours is shorter than the minimum of {least:g} hours"
+                f"a retention period of {seconds / 3600:g} hours is shorter than the minimum of {least:g} hours"
             )
         self._archive, self._clock, self._seconds = archive, clock, seconds
         self._store = archive.store

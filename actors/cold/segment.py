@@ -73,9 +73,13 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
     def validate(self, where: str) -> None:
         """Raises `Corrupt` unless all of it fits together, as it does in what `cut` writes."""
         if not self.entries or not self.blocks or not is_id(self.database_id) or not _follows(self):
-            raise Corrupt("cold storage", where, "segment index is not a contiguous range of log entries")
+            raise Corrupt(
+                "cold storage",
+                where,
+                "the log segment's index does not list a contiguous range of log entries",
+            )
         if not _fits(self):
-            raise Corrupt("cold storage", where, "segment index has invalid offsets or sizes")
+            raise Corrupt("cold storage", where, "the log segment's index has invalid offsets or sizes")
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -115,7 +119,9 @@ def decode(data: bytes, where: str) -> tuple[Contents, list[bytes]]:
         raise Corrupt("cold storage", where, "checksum mismatch")
     contents, first = decode_contents(data, where)
     if first + contents.blocks[-1].offset + contents.blocks[-1].size + TRAILER_BYTES != len(data):
-        raise Corrupt("cold storage", where, f"segment size ({len(data)} bytes) does not match its index")
+        raise Corrupt(
+            "cold storage", where, f"the log segment's size ({len(data)} bytes) does not match its index"
+        )
     frames = [data[first + one.offset : first + one.offset + one.size] for one in contents.blocks]
     return contents, list(pieces_of(contents, 0, len(contents.entries), frames, where))
 
@@ -179,7 +185,9 @@ def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -
     except Corrupt as error:
         raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
     if found != entry:
-        raise Corrupt("cold storage", where, f"log entry {entry.place} does not match the segment index")
+        raise Corrupt(
+            "cold storage", where, f"log entry {entry.place} does not match the log segment's index"
+        )
 
 
 def _follows(contents: Contents) -> bool:

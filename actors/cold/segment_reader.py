@@ -47,7 +47,9 @@ class SegmentReader:
         first, end = contents.index(after), contents.index(last)
         if first is None or end is None or first > end:
             raise Corrupt(
-                "cold storage", str(name), f"segment does not contain the log from {after} to {last}"
+                "cold storage",
+                str(name),
+                f"the log segment does not contain the entries from bookmark {after} to {last}",
             )
         if first == end:
             return
@@ -89,5 +91,5 @@ class SegmentReader:
 def _check_name(contents: Contents, name: SegmentName) -> None:
     if contents.name != name:
         raise Corrupt(
-            "cold storage", str(name), f"object has the contents of another segment, {contents.name}"
+            "cold storage", str(name), f"the object has the contents of another log segment, {contents.name}"
         )

@@ -84,7 +84,8 @@ def write_snapshot(
     for first in range(1, state.database_pages + 1, CHUNK_PAGES):
         if run.clock() > end:
             raise Unreachable(
-                f"cold storage {store.address}", f"the snapshot timed out after {COLD_RUN_SECONDS:g} s"
+                f"cold storage {store.address}",
+                f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s",
             )
         pages = _read(source, first, min(CHUNK_PAGES, state.database_pages + 1 - first))
         digest = blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest()
@@ -93,7 +94,7 @@ def write_snapshot(
         chunks.append(known[digest])
     if run.clock() > end:
         raise Unreachable(
-            f"cold storage {store.address}", f"the snapshot timed out after {COLD_RUN_SECONDS:g} s"
+            f"cold storage {store.address}", f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s"
         )
     return write_manifest(store, Manifest(state, tuple(chunks)))
 
@@ -105,16 +106,18 @@ def read_chunk(store: Store, ref: ChunkRef) -> bytes:
         raise Corrupt(
             "cold storage",
             where,
-            f"manifest gives an invalid chunk size ({ref.size} bytes, {ref.pages} pages)",
+            f"the snapshot records an invalid size for this chunk ({ref.size} bytes, {ref.pages} pages)",
         )
     data = fetch(store, where, 0, ref.size)
     magic, version, raw, found = _HEAD.unpack_from(data)
     frame = data[_HEAD.size :]
     if magic != _MAGIC or version != _VERSION or raw != ref.pages * PAGE_SIZE or found != check(frame):
-        raise Corrupt("cold storage", where, "invalid chunk header or checksum mismatch")
+        raise Corrupt(
+            "cold storage", where, "this chunk of a snapshot has an invalid header or a checksum mismatch"
+        )
     pages = unpack(frame, raw, where)
     if blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest() != ref.digest:
-        raise Corrupt("cold storage", where, "checksum mismatch in the chunk's pages")
+        raise Corrupt("cold storage", where, "checksum mismatch in the pages of this snapshot chunk")
     return pages
 
 
@@ -130,7 +133,9 @@ def _read(source: PageSource, first: int, count: int) -> bytes:
     pages = source.read(first, count)
     if len(pages) != count * PAGE_SIZE:
         raise Corrupt(
-            "the source of a snapshot", f"page {first}", f"read {len(pages)} bytes, expected {count} pages"
+            "the database file that was read for a snapshot",
+            f"page {first}",
+            f"read {len(pages)} bytes, expected {count} pages",
         )
     return pages
 
@@ -161,7 +166,9 @@ class FilePages:
         if size != state.database_pages * PAGE_SIZE:
             os.close(self._descriptor)
             raise Corrupt(
-                "a database file", str(path), f"file has {size} bytes, expected {state.database_pages} pages"
+                "a database file",
+                str(path),
+                f"the file has {size:,} bytes, which is not the expected {state.database_pages:,} pages",
             )
 
     @property

@@ -51,7 +51,10 @@ def _find(archive: Archive, time_us: int) -> Moment:
         if chain and (found := _within(archive, name, chain, time_us)):
             return found
     oldest = span(archive).oldest
-    raise ParameterError(f"{_text(time_us)} is before the earliest restore point ({_text(oldest.time_us)})")
+    raise ParameterError(
+        f"the requested time {_text(time_us)} is before the earliest restore point ({_text(oldest.time_us)})",
+        "Choose a later time.",
+    )
 
 
 def span(archive: Archive) -> Span:
@@ -68,7 +71,9 @@ def span(archive: Archive) -> Span:
 def _held(archive: Archive) -> Held:
     held = archive.held()
     if held is None:
-        raise Corrupt("cold storage", archive.database_id, "no snapshot of this database was found")
+        raise Corrupt(
+            "cold storage", f"database id {archive.database_id}", "no snapshot of this database was found"
+        )
     return held
 
 

@@ -152,7 +152,7 @@ class Uploading:
         reason = self._problem or "uploads are slower than the writes"
         return Overloaded(
             f"writes are paused because more than {self._waiting_limit:,} bytes are waiting for upload to "
-            f"cold storage: {reason}",
+            f"cold storage ({reason})",
             self._waiting_limit,
             "Try again when uploads have caught up. See `raylite status`.",
         )

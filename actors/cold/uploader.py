@@ -21,6 +21,7 @@ from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import COLD_LACKED
 
 T = TypeVar("T")
+_FAILING = "uploads to cold storage are failing: "
 
 
 class Source(Protocol):
@@ -139,9 +140,11 @@ class Uploader:
         while not self.core.covers(place):
             left = end - self._ground.now()
             if left <= 0 or self.foreign is not None:
-                problem = self.state().problem or "the latest writes have not been uploaded yet"
+                what = f"cold storage {self._archive.store.address}"
+                cause = self.state().problem.removeprefix(_FAILING).removeprefix(f"{what}: ")
+                problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
-                raise Unreachable(f"cold storage {self._archive.store.address}", problem, advice)
+                raise Unreachable(what, problem, advice)
             self.core.hurry(place)
             self._wake.set()
             self._moved.clear()
@@ -172,7 +175,7 @@ class Uploader:
                     return ""
             await self._cut(todo)
         except Error as error:
-            return f"uploads to cold storage are failing: {error.summary}"
+            return f"{_FAILING}{error.summary}"
         return ""
 
     def _has_others(self, end: Bookmark) -> bool:

@@ -174,16 +174,24 @@ def _checksum(version: int, payload: bytes) -> int:
 def decode(data: bytes) -> Checkpoint:
     """The checkpoint in these bytes; raises `Corrupt` if there is none, or `UnsupportedVersion`."""
     if len(data) < _HEAD.size:
-        raise Corrupt("a journal checkpoint", "header", f"file is truncated ({len(data)} bytes)")
+        raise Corrupt(
+            "the checkpoint file of a follower's journal", "header", f"file is truncated ({len(data)} bytes)"
+        )
     magic, version, checksum = _HEAD.unpack_from(data)
     payload = data[_HEAD.size :]
     if magic != _MAGIC or _checksum(version, payload) != checksum:
-        raise Corrupt("a journal checkpoint", "header", "unexpected magic number or checksum mismatch")
+        raise Corrupt(
+            "the checkpoint file of a follower's journal",
+            "header",
+            "unexpected magic number or checksum mismatch",
+        )
     check_stored("a journal checkpoint", version, _VERSION)
     try:
         return msgspec.msgpack.decode(payload, type=Checkpoint)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("a journal checkpoint", "payload", f"cannot be decoded: {error}") from error
+        raise Corrupt(
+            "the checkpoint file of a follower's journal", "payload", "the contents cannot be decoded"
+        ) from error
 
 
 def remove_before(files: Files, directory: Path, paths: Iterable[Path]) -> None:

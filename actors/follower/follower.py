@@ -162,7 +162,11 @@ class StoredLogs:
             self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Trim))
             if log is None and not self.journal.has_room:
                 return to_failure(
-                    self.full or StorageFull("the follower's disk", "no space for another journal segment")
+                    self.full
+                    or StorageFull(
+                        "the follower's disk",
+                        "there is no space for another segment file of the follower's journal",
+                    )
                 )
             if log is None or (isinstance(payload, m.Join) and log.joins_anew(payload)):
                 self._answer(reply, self._join(payload.database))

@@ -37,6 +37,7 @@ from raylite.actors.follower.segment import (
 )
 from raylite.actors.follower.state import Recovered
 from raylite.actors.machine import boottime
+from raylite.actors.os_errors import describe_cause
 from raylite.actors.storage.files import Files, RealFiles
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
@@ -218,7 +219,9 @@ class Journal:
                 self._found = part, self._search(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
-                    "a journal", f"segments {part.first} to {part.last}", "a segment file is missing"
+                    "a follower's journal",
+                    f"segments {part.first} to {part.last}",
+                    "a segment file is missing",
                 ) from error
         log = self._found[1]
         chosen = log.read(after, limit)
@@ -305,11 +308,13 @@ class Journal:
         try:
             descriptor = self._files.open(segments.path_of(self._directory, segment))
         except FileNotFoundError as error:
-            raise Corrupt("a journal", f"segment {segment}", "segment file is missing") from error
+            raise Corrupt("a follower's journal", f"segment {segment}", "segment file is missing") from error
         try:
             yield descriptor
         except OSError as error:
-            raise Corrupt("a journal", f"segment {segment}", f"read failed: {error}") from error
+            raise Corrupt(
+                "a follower's journal", f"segment {segment}", f"read failed: {describe_cause(error)}"
+            ) from error
         finally:
             self._files.close(descriptor)
 
@@ -324,12 +329,12 @@ class Journal:
 
     def _failed(self, what: str, error: OSError) -> StorageFailed:
         """From here on nothing is written: only the next start can tell what the disk holds."""
-        self._broken = f"{what}: {error}"
+        self._broken = f"{what}: {describe_cause(error)}"
         return StorageFailed(str(self._directory), self._broken)
 
 
 def _damaged(location: Location, reason: str) -> Corrupt:
-    return Corrupt("a journal", f"segment {location.segment} offset {location.offset}", reason)
+    return Corrupt("a follower's journal", f"segment {location.segment} offset {location.offset}", reason)
 
 
 def _start(files: Files, directory: Path, fresh: Fresh, segment_bytes: int) -> OpenSegment:

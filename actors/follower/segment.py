@@ -196,16 +196,18 @@ def decode_change(kind: int, payload: memoryview) -> Change:
             case Kind.GAVE_UP | Kind.DROPPED:
                 raise ValueError(f"payload has {len(payload)} bytes, expected none")
             case _:
-                raise Corrupt("a journal", f"a record of kind {kind}", "unknown record kind")
+                raise Corrupt("a follower's journal", f"a record of kind {kind}", "unknown record kind")
     except (struct.error, ValueError, RecursionError) as error:  # also text that is no UTF-8
-        raise Corrupt("a journal", f"a record of kind {kind}", str(error)) from error
+        raise Corrupt(
+            "a follower's journal", f"a record of kind {kind}", f"the record cannot be decoded: {error}"
+        ) from error
 
 
 def decode_place(payload: memoryview) -> Bookmark:
     """The bookmark at the beginning of a payload; raises `Corrupt` if that is shorter."""
     if len(payload) < PLACE_BYTES:
         raise Corrupt(
-            "a journal",
+            "a follower's journal",
             "a record's bookmark",
             f"record is truncated: {len(payload)} bytes, expected {PLACE_BYTES}",
         )
@@ -324,7 +326,11 @@ def _settle(files: Files, directory: Path, owner: Owner) -> None:
         if found != owner:
             raise ForeignDirectory(str(directory), str(found), str(owner))
     elif any(name.endswith(SEGMENT_SUFFIX) for name in names):
-        raise Corrupt("a journal directory", str(directory), f"the `{OWNER}` file is missing")
+        raise Corrupt(
+            "a follower's journal directory",
+            str(directory),
+            f"the `{OWNER}` file, which identifies the follower, is missing",
+        )
     else:
         _write(files, directory, owner)
 
@@ -347,7 +353,9 @@ def _read(files: Files, directory: Path) -> Owner:
         return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=Owner)
     except (ValueError, RecursionError) as error:  # also text that is no UTF-8
         raise Corrupt(
-            "a journal directory", str(directory / OWNER), f"file cannot be decoded: {error}"
+            "a follower's journal directory",
+            str(directory / OWNER),
+            "the file that identifies the follower cannot be decoded",
         ) from error
     finally:
         files.close(descriptor)

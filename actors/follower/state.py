@@ -91,7 +91,7 @@ class Recovered:
             self._begin(self.incarnation, self.held.joined_in)
             self.dropped = True
         elif self.dropped:
-            raise self._corrupt("a record follows the deletion of the database")
+            raise self._corrupt("the journal has a record for this database after the database was deleted")
         elif isinstance(change, StoreJoined):
             self._begin(change.incarnation, location.segment)
         elif self._awaited is Awaited.JOINED:
@@ -140,7 +140,9 @@ class Recovered:
 
     def _apply(self, change: _InLog, location: Location) -> None:
         if not self.incarnation:
-            raise self._corrupt("a record precedes the follower's join record")
+            raise self._corrupt(
+                "the journal has a record for this database from before the follower was assigned to it"
+            )
         index = self.index
         match change:
             case StorePiece(piece, _):

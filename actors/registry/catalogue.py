@@ -301,7 +301,9 @@ def _members(encoded: Value) -> Members | None:
     try:
         return msgspec.msgpack.decode(encoded, type=Members | None)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("the catalogue", "a database's list of followers", str(error)) from error
+        raise Corrupt(
+            "the catalogue of databases", "a database's list of followers", "the list cannot be decoded"
+        ) from error
 
 
 def _rebuilt(encoded: Value) -> Rebuilt | None:
@@ -310,7 +312,9 @@ def _rebuilt(encoded: Value) -> Rebuilt | None:
     try:
         return msgspec.json.decode(str(encoded), type=Rebuilt)
     except (ValueError, RecursionError) as error:
-        raise Corrupt("the catalogue", "a database's recovery record", str(error)) from error
+        raise Corrupt(
+            "the catalogue of databases", "a database's recovery record", "the record cannot be decoded"
+        ) from error
 
 
 def _fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:

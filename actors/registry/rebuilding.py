@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.archive import Archive, without_prefix
 from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.names import folder
 from raylite.actors.cold.rebuild import Rescue, begin_again, rebuilt_of
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.uploader import until_set_back
@@ -147,7 +148,7 @@ class Rebuilding:
         if is_quorum(members, holding):
             raise NotAllowed(
                 f"recovering database {entry.name!r} while it has a quorum",
-                f"{len(holding)} of its followers hold its log, so the database opens without a recovery.",
+                f"{len(holding)} of its followers hold its log, so the database needs no recovery.",
             )
         if silent:
             names = ",".join(silent)
@@ -192,7 +193,9 @@ class Rebuilding:
         found = rebuilt_of(self._archive(entry.database_id))
         if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
             raise Corrupt(
-                "cold storage", entry.name, "the database is a fork, and all of its objects are missing"
+                "cold storage",
+                folder(entry.database_id),
+                "the database is a fork, and all of its objects are missing",
             )
         return found
 
@@ -206,8 +209,8 @@ class Rebuilding:
         if entry.rebuilt.problem:
             raise Corrupt(
                 "cold storage",
-                entry.name,
-                f"the database could not be rebuilt: {entry.rebuilt.problem.removesuffix('.')}",
+                f"database {entry.name!r}",
+                f"the database could not be rebuilt: {without_prefix(entry.rebuilt.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
         await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)

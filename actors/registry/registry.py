@@ -159,7 +159,9 @@ class Registry(TokenMethods, Primary):
             doing = found or (
                 "the registry is still starting" if self.relay else "another process has locked its directory"
             )
-            raise Unreachable(REGISTRY, f"the catalogue is not open yet ({doing})") from None
+            raise Unreachable(
+                "the registry", f"the catalogue of databases is not open yet ({doing})"
+            ) from None
         if self._unopened is not None:
             raise self._unopened.with_traceback(None)
         until = boottime() + limits.CONFIRM_SECONDS
@@ -411,7 +413,7 @@ class Registry(TokenMethods, Primary):
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Followers miss the primaries of these databases, by id; returns those that are no databases (any more)."""
         if not self._ready.is_set():
-            raise Unreachable(REGISTRY, "the catalogue is not open yet")
+            raise Unreachable("the registry", "the catalogue of databases is not open yet")
         known = {entry.database_id: entry for entry in await self._catalogue.among(database_ids)}
         awake = [known[one] for one in database_ids if one in known and not known[one].asleep]
         room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)

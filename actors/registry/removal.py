@@ -159,7 +159,7 @@ class ColdRemoval:
             held = archive.held() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
-                    f"undeleting database {former.name!r} without its data in cold storage",
+                    f"undeleting database {former.name!r}, which has no data in cold storage,",
                     "The retention period has passed, or the database was never uploaded. "
                     "`raylite create` makes an empty database with the same name.",
                 )

@@ -74,7 +74,7 @@ class Waking:
 
     async def _start_replicas(self, entry: DatabaseEntry) -> None:
         try:
-            async with self._turned(entry.name, limits.START_SECONDS):
+            async with self._turned(f"database {entry.name!r}", limits.START_SECONDS):
                 await self._databases.finish_one(entry.name)
                 replicas = (replica_name(entry.name, one) for one in entry.replicas)
                 await self._until_up(limits.CALL_SECONDS, *replicas)
@@ -94,7 +94,10 @@ class Waking:
                 async with asyncio.timeout(seconds):
                     await self._turn.wait_for(lambda: self._busy < width)
             except TimeoutError:
-                reason = f"timed out after {seconds:g} s waiting for other databases to wake ({self._busy} in progress)"
+                reason = (
+                    f"timed out after {seconds:g} s waiting for other databases to wake from hibernation "
+                    f"({self._busy} in progress)"
+                )
                 raise Unreachable(what, reason) from None
             self._busy += 1
         try:

@@ -151,7 +151,7 @@ class ReplicaFile:
         self._check()
         count = self._count_to(place)
         if count and not self._held[count - 1].last:
-            raise self._break(f"{place} is not the end of a log entry")
+            raise self._break(f"bookmark {place} is not the end of a log entry")
         self.mark = place
         self._marks.may_be_seen(place)
         self._hidden = count
@@ -272,7 +272,9 @@ class ReplicaFile:
         for count, held in enumerate(self._held, 1):
             if held.place.digest == place.digest:
                 return count
-        raise self._break(f"{place} is not in the part of the log that was received after {self.published}")
+        raise self._break(
+            f"log entry {place} is not among the entries that the replica received after {self.published}"
+        )
 
     def _passes_goal(self, count: int) -> bool:
         """Whether the copy is whole once the first `count` pieces show."""
@@ -332,11 +334,11 @@ class ReplicaFile:
 
     def _check(self) -> None:
         if self._broken:
-            raise Corrupt("a replica's copy", str(self.database), self._broken)
+            raise Corrupt("a replica's database file", str(self.database), self._broken)
 
     def _break(self, reason: str) -> Corrupt:
         self._broken = reason
-        return Corrupt("a replica's copy", str(self.database), reason)
+        return Corrupt("a replica's database file", str(self.database), reason)
 
 
 def _beside(database: Path, suffix: str) -> Path:
@@ -414,5 +416,9 @@ def sqlite_errors(database: Path, connection: Connection | None = None) -> Gener
     except apsw.Error as error:
         told = OSError(connection.system_errno if connection else 0, str(error))
         if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_full(told)):
-            raise StorageFull(str(database), str(told)) from error
-        raise Corrupt("a replica's copy", str(database), str(error)) from error
+            raise StorageFull(str(database), f"SQLite has no space to write the file ({error})") from error
+        if isinstance(error, apsw.BusyError):
+            reason = "another SQLite connection has locked the file and may have changed it"
+        else:
+            reason = f"SQLite could not use the file ({error})"
+        raise Corrupt("a replica's database file", str(database), reason) from error

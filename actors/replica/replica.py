@@ -188,7 +188,8 @@ class Replica(Service):
         connection = self._following.connection if self._following else None
         if connection is None:
             raise Unreachable(
-                primary_name(self.config.database), f"{self.name} has no connection to this primary"
+                primary_name(self.config.database),
+                f"{self.name} cannot forward the query, because it has no connection to this primary",
             )
         left = max(0.0, deadline - boottime())
         return await connection.ask(msgspec.structs.replace(query, seconds=left), left)

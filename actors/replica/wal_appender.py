@@ -74,7 +74,9 @@ class WalAppender:
     def _begin(self, header: IndexHeader) -> None:
         if header.frames:
             raise Corrupt(
-                "a WAL", f"{header.frames} frames", "another SQLite connection wrote to the replica's WAL"
+                "a SQLite WAL file",
+                f"{header.frames} frames",
+                "another SQLite connection wrote to the replica's WAL",
             )
         self._salts = header.salts if any(header.salts) else machine.here.token(8)
         encoded, start = WalHeader(self._order, self._checkpoints, self._salts).encode()

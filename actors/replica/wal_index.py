@@ -67,13 +67,17 @@ class IndexHeader(msgspec.Struct, frozen=True):
     def decode(cls, encoded: bytes) -> IndexHeader:
         """The header in one copy; raises `Corrupt` if SQLite would not believe it."""
         if len(encoded) != _COPY_BYTES:
-            raise Corrupt("a WAL-index", "header", f"header has {len(encoded)} bytes, expected {_COPY_BYTES}")
+            raise Corrupt(
+                "a replica's SQLite WAL-index",
+                "header",
+                f"header has {len(encoded)} bytes, expected {_COPY_BYTES}",
+            )
         head = encoded[: _HEADER.size]
         version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER.unpack(head)
         found = _SUM.unpack(encoded[_HEADER.size : _COPY_BYTES])
         if not is_init or version != _VERSION or checksum(head, (0, 0), native_order()) != found:
             raise Corrupt(
-                "a WAL-index",
+                "a replica's SQLite WAL-index",
                 "header",
                 f"uninitialized header, unexpected version ({version}) or checksum mismatch",
             )
@@ -122,7 +126,7 @@ class WalIndex:
         """The header; raises `Corrupt` if its copies differ, which cannot be while nobody writes."""
         first, second = (self._memories[0][at : at + _COPY_BYTES].tobytes() for at in (0, _COPY_BYTES))
         if first != second:
-            raise Corrupt("a WAL-index", "header", "the two copies of the header differ")
+            raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
         return IndexHeader.decode(first)
 
     def publish(self, header: IndexHeader) -> None:
@@ -149,7 +153,9 @@ class WalIndex:
                 break
             slot = (slot + 1) & (SLOTS - 1)
         else:
-            raise Corrupt("a WAL-index", f"frame {frame}", "hash table has more entries than frames")
+            raise Corrupt(
+                "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
+            )
         self._medium.put(block.pages, place - 1, page)
         self._medium.put(slots, slot, place)
 

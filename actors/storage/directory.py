@@ -63,12 +63,16 @@ class Record(msgspec.Struct, frozen=True):
             certain = Bookmark.parse(stored.certain)
         except (ValueError, RecursionError, BookmarkError) as error:  # also text that is no UTF-8
             raise Corrupt(
-                "a database copy's metadata", "record file", f"cannot be decoded: {error}"
+                "the metadata of a local database copy", f"file `{_RECORD}`", "the file cannot be decoded"
             ) from error
         if stored.version != _RECORD_VERSION:
-            raise Corrupt("a database copy's metadata", "record file", f"unexpected version {stored.version}")
+            raise Corrupt(
+                "the metadata of a local database copy",
+                f"file `{_RECORD}`",
+                f"unexpected format version {stored.version}",
+            )
         if stored.check != stored.checksum():
-            raise Corrupt("a database copy's metadata", "record file", "checksum mismatch")
+            raise Corrupt("the metadata of a local database copy", f"file `{_RECORD}`", "checksum mismatch")
         return cls(stored.database_id, stored.boot, certain, goal)
 
 
@@ -224,7 +228,11 @@ def open_keys(certain: Bookmark, data: bytes) -> Keys:
     check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
     place = str(certain).encode()
     if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(place):
-        raise Corrupt("the stored idempotency keys", str(certain), "checksum or bookmark mismatch")
+        raise Corrupt(
+            "the stored idempotency keys",
+            f"at bookmark {certain}",
+            "the checksum is wrong, or the keys were saved at a different bookmark",
+        )
     return Keys.decode(body[len(place) :], certain.sequence)
 
 
@@ -250,7 +258,9 @@ def dismiss_readers(folder: Path) -> None:
         lock = RealFiles().lock(marks, limits.LEASE_SECONDS)
     except BlockingIOError as error:
         raise Corrupt(
-            "a database copy", str(folder), "timed out waiting for another process to finish reading the copy"
+            "a database copy",
+            str(folder),
+            "the copy cannot be reused safely, because another process did not stop reading it in time",
         ) from error
     os.pwrite(lock, bytes(os.fstat(lock).st_size), 0)  # it may be mapped: nobody believes it when it is empty
     os.close(lock)
@@ -316,4 +326,6 @@ def _remove_empty(folder: Path) -> None:
     except OSError as error:
         if error.errno != errno.ENOTEMPTY:
             raise
-        raise Unreachable(str(folder), f"the directory is still in use ({error.strerror})") from error
+        raise Unreachable(
+            str(folder), "the directory cannot be removed, because it is still in use and not empty"
+        ) from error

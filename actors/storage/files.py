@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raylite.actors import machine
+from raylite.actors.os_errors import describe_cause
 from raylite.policies.errors import StorageFull
 
 _LOCK_RETRY_SECONDS = 0.02
@@ -30,7 +31,7 @@ def full_as_error(directory: Path) -> Generator[None]:
     except OSError as error:
         if not is_full(error):
             raise
-        raise StorageFull(str(directory), str(error)) from error
+        raise StorageFull(str(directory), describe_cause(error, str(directory))) from error
 
 
 class Files(Protocol):
@@ -255,4 +256,4 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
 
 def full_or(error: OSError, what: str) -> StorageFull | OSError:
     """`StorageFull` if that is what the error says, else the error."""
-    return StorageFull(what, str(error)) if is_full(error) else error
+    return StorageFull(what, describe_cause(error, what)) if is_full(error) else error

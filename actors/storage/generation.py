@@ -144,7 +144,9 @@ class Generation:
         """
         if self.record.goal and self.record.goal.sequence > goal.sequence:
             raise Corrupt(
-                "a database copy", str(self.record.goal), f"file may contain log entries after {goal}"
+                "a database copy",
+                f"partly updated to bookmark {self.record.goal}",
+                f"the file may contain log entries after the requested bookmark {goal}",
             )
         if goal != self.record.goal and goal.digest != self.record.certain.digest:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
@@ -193,7 +195,7 @@ def _examine(directory: Directory, database_id: str) -> tuple[Record | None, Pat
         raise Corrupt(
             "a database copy",
             str(directory.path),
-            "copy belongs to another database, or was written before the last reboot",
+            "the copy belongs to another database, or may be incomplete because it was written before the last reboot",
         )
     found = [folder / DATABASE for folder in directory.folders() if (folder / DATABASE).exists()]
     if len(found) != 1:
@@ -246,9 +248,9 @@ class Replay:
         header, pages = decode_pages(encoded)
         if self.reached == self.place or (pages.numbers and header.page_size != PAGE_SIZE):
             raise Corrupt(
-                "the replayed log",
-                str(piece.place),
-                f"entry is after the target {self.place}, or has an unexpected page size "
+                "the log that was being applied to a database copy",
+                f"entry {piece.place}",
+                f"the entry is after the target bookmark {self.place}, or has an unexpected page size "
                 f"({header.page_size})",
             )
         for number, content in zip(pages.numbers, pages.contents, strict=True):
@@ -265,9 +267,9 @@ class Replay:
             return
         if self.reached.digest != self.place.digest or not self._whole or self._old_goal:
             raise Corrupt(
-                "the replayed log",
-                str(self.reached),
-                f"replay did not reach entry {self._old_goal or self.place}",
+                "the log that was being applied to a database copy",
+                f"last entry {self.reached}",
+                f"the log did not reach the target entry {self._old_goal or self.place}",
             )
         self._generation.set_certain(self.place, self._keys)
 

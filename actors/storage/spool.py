@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.machine import token_hex
+from raylite.actors.os_errors import describe_cause
 from raylite.actors.storage.files import full_or, write_all
 from raylite.policies.errors import Error, StorageFull, Unreachable
 
@@ -78,7 +79,10 @@ def translated(path: Path) -> Generator[None]:
         yield
     except OSError as error:
         problem = full_or(error, str(path))
-        raise problem if isinstance(problem, Error) else Unreachable(str(path), str(error)) from error
+        if isinstance(problem, Error):
+            raise problem from error
+        reason = f"temporary storage for an import or export failed: {describe_cause(error, str(path))}"
+        raise Unreachable(str(path), reason) from error
 
 
 def digest_of(path: Path, check: Callable[[], None]) -> str:

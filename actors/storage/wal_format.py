@@ -100,17 +100,19 @@ class WalHeader(msgspec.Struct, frozen=True):
     def decode(cls, encoded: bytes) -> WalHeader:
         """The header in 32 bytes; raises `Corrupt` if it is none, or of a page size other than `PAGE_SIZE`."""
         if len(encoded) != HEADER_BYTES:
-            raise Corrupt("a WAL", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}")
+            raise Corrupt(
+                "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}"
+            )
         magic, version, page_size, checkpoint, salts, *total = _HEADER.unpack(encoded)
         if magic & ~1 != _MAGIC or version != _VERSION or page_size != PAGE_SIZE:
             raise Corrupt(
-                "a WAL",
+                "a SQLite WAL file",
                 "header",
                 f"unexpected magic number ({magic:x}), version ({version}) or page size ({page_size})",
             )
         order: Order = "big" if magic & 1 else "little"
         if checksum(encoded[:-8], (0, 0), order) != tuple(total):
-            raise Corrupt("a WAL", "header", "checksum mismatch")
+            raise Corrupt("a SQLite WAL file", "header", "checksum mismatch")
         return cls(order, checkpoint, salts)
 
 

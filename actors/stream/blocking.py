@@ -8,6 +8,7 @@ import socket
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
+from raylite.actors.os_errors import describe_cause
 from raylite.actors.stream.codec import (
     HEADER,
     REPLY,
@@ -48,7 +49,7 @@ class BlockingConnection:
             self._socket = beside or socket.create_connection((endpoint.host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:
-            raise Unreachable(str(endpoint), str(error)) from error
+            raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             try:
@@ -62,7 +63,7 @@ class BlockingConnection:
                 _, proof = dialling.take(self._next())
                 self._socket.sendall(proof)
             except (OSError, Violation) as error:
-                raise Unreachable(str(endpoint), str(error)) from error
+                raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
             undo.pop_all()
         self._frames.limit = limits.FRAME_BYTES
 
@@ -94,7 +95,9 @@ class BlockingConnection:
                         f"expected the response to the query, received a frame of kind {frame.kind}"
                     )
             except (OSError, Violation) as error:
-                raise NoReply(self._actor, str(error)) from error
+                raise NoReply(
+                    self._actor, f"no reply to the query arrived ({describe_cause(error)})"
+                ) from error
             undo.pop_all()
         return answer
 

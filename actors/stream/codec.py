@@ -116,7 +116,8 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
     except (ValueError, TypeError, OverflowError) as error:
         del buffer[start:]
         if isinstance(payload, Query):
-            raise ParameterError(f"the query cannot be sent: {error}") from error
+            cause = "an integer does not fit in 64 bits" if "serialize ints" in str(error) else error
+            raise ParameterError(f"the query cannot be sent: {cause}") from error
         raise
     size = len(buffer) - start - HEADER.size
     HEADER.pack_into(buffer, start, _LEAST + size, kind, number)

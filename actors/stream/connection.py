@@ -20,6 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from raylite.actors.machine import boottime
+from raylite.actors.os_errors import describe_cause
 from raylite.actors.stream.codec import (
     EMPTY,
     HEADER,
@@ -306,7 +307,7 @@ class Connection(asyncio.Protocol):
         """Call `callback` with the reason soon after the connection has ended."""
         self._closed.add_done_callback(lambda closed: callback(closed.result()))
 
-    def close(self, reason: str = "the connection was closed locally") -> None:
+    def close(self, reason: str = "this process closed the connection") -> None:
         """End it: whatever waits for a reply gets an error; queued bytes may still leave; handlers go on."""
         if self._reason is None:
             self._outgoing.flush()
@@ -352,7 +353,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """The transport is gone."""
         if self._reason is None:
-            self._end(f"connection lost: {exc}" if exc else "the peer closed the connection")
+            self._end(f"connection lost: {describe_cause(exc)}" if exc else "the peer closed the connection")
         if self._linger is not None:
             self._linger.cancel()
         self._gone.set()
@@ -457,7 +458,9 @@ class Connection(asyncio.Protocol):
         """A request that took some time has its answer."""
         if future.cancelled():
             answer: Payload | None = to_failure(
-                NoReply("the serving actor", "the request was cancelled while it was running")
+                NoReply(
+                    "the actor that received the request", "the request was cancelled while it was running"
+                )
             )
         elif (error := future.exception()) is None:
             answer = future.result()
@@ -481,7 +484,9 @@ class Connection(asyncio.Protocol):
             self._outgoing.queue(kind, number, reply)
         except LimitExceeded as error:
             large = f"the response is too large to send: {error.size:,} bytes (limit: {error.limit:,})"
-            self._outgoing.queue(kind, number, to_failure(OutcomeUnknown("the serving actor", large)))
+            self._outgoing.queue(
+                kind, number, to_failure(OutcomeUnknown("the actor that received the request", large))
+            )
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)
             return

@@ -15,6 +15,7 @@ from functools import partial
 from typing import cast
 
 from raylite.actors import machine
+from raylite.actors.os_errors import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
 from raylite.actors.stream.hello import (
@@ -232,9 +233,9 @@ async def connect(
                 undo.pop_all()
             return connection
     except TimeoutError:
-        raise Unreachable(str(endpoint), f"no response within {seconds:g} s") from None
+        raise Unreachable(str(endpoint), f"could not connect: no response within {seconds:g} s") from None
     except OSError as error:
-        raise Unreachable(str(endpoint), str(error)) from error
+        raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
 
 
 class _Caller(asyncio.Protocol):
@@ -257,12 +258,21 @@ class _Caller(asyncio.Protocol):
             if frame is not None:
                 self._take(frame)
         except Violation as violation:
-            self._fail(Unreachable(str(self._endpoint), str(violation)))
+            self._fail(
+                Unreachable(
+                    str(self._endpoint),
+                    f"could not connect, because the peer sent an invalid handshake ({violation})",
+                )
+            )
         except Error as error:
             self._fail(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        reason = f"connection lost: {exc}" if exc else "the peer closed the connection during the handshake"
+        reason = (
+            f"connection lost: {describe_cause(exc)}"
+            if exc
+            else "the peer closed the connection during the handshake"
+        )
         self._fail(Unreachable(str(self._endpoint), reason))
 
     def _take(self, frame: Frame) -> None:

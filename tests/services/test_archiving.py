@@ -175,7 +175,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
 def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        await says(primary, "marker file was not found")
+        await says(primary, "marker file that identifies raylite's cold storage was not found")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         assert not system.archive().snapshots()
         system.claim()

@@ -282,7 +282,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
             await ask("undelete", "never")
         await ask("create", "empty", "", HERE, "auto")
         await ask("delete", "empty")
-        with pytest.raises(NotAllowed, match="without its data in cold storage"):
+        with pytest.raises(NotAllowed, match="which has no data in cold storage"):
             await ask("undelete", "empty")
 
     run(tmp_path, case)

@@ -207,7 +207,9 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
         place = await write(system, 1)
         (system.cold / marker.NAME).unlink()
         member: Member = system.members.current[0]
-        with pytest.raises(Unreachable, match="marker file was not found"):
+        with pytest.raises(
+            Unreachable, match="marker file that identifies raylite's cold storage was not found"
+        ):
             await system.ask_follower(0, m.Trim(system.database_id, member.incarnation, place))
         assert (await missing(system, 0)).base.sequence == 0
         follower = system.around.services["follower:0"]

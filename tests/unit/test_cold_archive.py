@@ -174,8 +174,8 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
     upload(archive, log, [10])
     forged = Bookmark(1, 5, log.start.history, bytes(12))
     for goal, reason in (
-        (log.place(11), "is not in the history"),
-        (forged, "is not in the history"),
+        (log.place(11), "is not in this database's history"),
+        (forged, "is not in this database's history"),
         (origin("another"), "belongs to another database"),
     ):
         with pytest.raises(BookmarkError, match=reason):
@@ -228,7 +228,7 @@ def test_a_chunk_that_is_known_to_be_damaged_is_written_anew(
 def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) -> None:
     upload(archive, log, [10])
     now = iter([0.0, COLD_RUN_SECONDS + 1])
-    with pytest.raises(Unreachable, match="the snapshot timed out after"):
+    with pytest.raises(Unreachable, match="uploading a snapshot timed out after"):
         snapshot_at(archive, log, 10, Run("f" * 16, lambda: next(now)))
     assert [name.bookmark for name, _ in archive.snapshots()] == [log.start]
 

@@ -78,7 +78,7 @@ def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
     target.crash_at = 3
     with pytest.raises(Crash):
         copy(source, target, silent)
-    with pytest.raises(Unreachable, match="marker file was not found"):
+    with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
         marker.read(target)
 
 

@@ -115,7 +115,7 @@ def test_what_is_not_held_cannot_be_forked(parent: Archive, log: Log) -> None:
 
 def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> None:
     now = iter([0.0, COLD_RUN_SECONDS + 1])
-    with pytest.raises(Unreachable, match="the fork timed out after"):
+    with pytest.raises(Unreachable, match="for a fork timed out after"):
         fork(parent, FORK, log.place(9), lambda: next(now))
     assert Archive(parent.store, FORK).held() is None
 
@@ -130,7 +130,7 @@ def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archiv
             store.objects.pop(gone)
 
     store.fail = fail
-    with pytest.raises(BookmarkError, match="no longer in the history that cold storage keeps"):
+    with pytest.raises(BookmarkError, match="no longer in this database's history in cold storage"):
         fork(parent, FORK, log.place(9), clock)
     assert Archive(parent.store, FORK).held() is None
 

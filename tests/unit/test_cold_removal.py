@@ -448,7 +448,7 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
         assert former is not None
         assert (await world.cold.fork(former, CHILD)).parent == DATABASE
         world.store.time += COLD_RETENTION_SECONDS
-        with pytest.raises(NotAllowed, match="without its data in cold storage"):
+        with pytest.raises(NotAllowed, match="which has no data in cold storage"):
             await world.cold.fork(former, GRANDCHILD)
 
     run(tmp_path, case)

@@ -196,7 +196,7 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
 ) -> None:
     plan = archive.plan(log.end)
     short = Chain(plan.chain.start, plan.chain.steps[:-1], plan.chain.reach)
-    with pytest.raises(Corrupt, match="reached a different log entry"):
+    with pytest.raises(Corrupt, match="ended at a different bookmark"):
         write(archive, Plan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
 
 

@@ -165,7 +165,7 @@ def test_a_segment_under_another_name_is_damage(small: tuple[Segment, list[bytes
     store = MemoryStore()
     store.put(str(other), segment.data)
     for read in (SegmentReader(store).contents, SegmentReader(store).verified):
-        with pytest.raises(Corrupt, match="contents of another segment"):
+        with pytest.raises(Corrupt, match="contents of another log segment"):
             read(other)
 
 

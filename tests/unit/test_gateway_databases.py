@@ -10,7 +10,12 @@ from raylite.router.http.envelope import UNCERTAIN_STATUS, failed
 
 
 def test_a_change_without_an_answer_is_none_that_clients_repeat() -> None:
-    with pytest.raises(OutcomeUnknown, match="shop: registry: no answer") as unknown, changing("shop"):
+    with (
+        pytest.raises(
+            OutcomeUnknown, match=r"shop: raylite could not confirm .* \(registry: no answer"
+        ) as unknown,
+        changing("shop"),
+    ):
         raise Unreachable("registry", "no answer within 10 s")
     assert failed(unknown.value).status_code == UNCERTAIN_STATUS
 

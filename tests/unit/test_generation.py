@@ -191,7 +191,7 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
     generation = Generation.begin(directory, DATABASE)
     generation.set_goal(lost.tail)
     lost.close()
-    with pytest.raises(Corrupt, match="did not reach entry"):
+    with pytest.raises(Corrupt, match="did not reach the target entry"):
         replay(generation, primary.entries, primary.tail)
     assert generation.goal is not None
 

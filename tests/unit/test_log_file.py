@@ -247,7 +247,7 @@ def test_segments_without_an_owner_or_with_an_unreadable_one_are_refused() -> No
     with pytest.raises(Corrupt, match="owner"):
         opened(disk)
     disk.remove(DIRECTORY / "owner")
-    with pytest.raises(Corrupt, match="the `owner` file is missing"):
+    with pytest.raises(Corrupt, match="the `owner` file, which identifies the follower, is missing"):
         opened(disk)
 
 

@@ -102,14 +102,14 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
 def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None:
     data, address = directory(tmp_path / "data"), str(tmp_path / "store")
     store = open_store(address)
-    with pytest.raises(Unreachable, match="marker file was not found"):
+    with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
         begin(data, address, ())
     marker.claim(store, Marker("old"))
-    with pytest.raises(Corrupt, match="does not name the catalogue's database"):
+    with pytest.raises(Corrupt, match="does not say where the catalogue of databases is stored"):
         begin(data, address, ())
     (tmp_path / "store" / marker.NAME).unlink()
     marker.claim(open_store(address), Marker("old", REGISTRY))
-    with pytest.raises(Corrupt, match="the catalogue was never uploaded"):
+    with pytest.raises(Corrupt, match="the catalogue of databases was never uploaded"):
         begin(data, address, ())
     assert data.holding() == Holding()
 

@@ -127,7 +127,7 @@ def test_what_is_published_cannot_be_cut_nor_what_is_unknown_be_published(
     copy.append(primary.entries[3])
     with pytest.raises(Corrupt):
         copy.file.cut(primary.entries[1].place)
-    with pytest.raises(Corrupt, match="not in the part of the log that was received"):
+    with pytest.raises(Corrupt, match="not among the entries that the replica received"):
         copy.file.publish(primary.entries[3].place)
     copy.check(whole=True)
 

@@ -1275,7 +1275,7 @@ def test_a_database_whose_making_was_cut_before_it_had_a_log_is_not_taken_for_lo
         with contextlib.suppress(Error):
             await driver.around.call(REGISTRY, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY].service not in (None, registry))
-        with pytest.raises(NotAllowed, match="opens without a recovery"):
+        with pytest.raises(NotAllowed, match="so the database needs no recovery"):
             await driver.around.call(REGISTRY, "recover", "shop", (), seconds=60.0)
         database = await prepared(driver, "shop")
         await insert(database, 1)
