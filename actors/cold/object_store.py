@@ -23,8 +23,7 @@ from obstore.exceptions import (
 from obstore.store import from_url
 
 from raylite.actors.cold.store import Object, Store
-from raylite.actors.machine import token_hex
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import describe_cause, token_hex
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.policies.limits import (

@@ -36,8 +36,7 @@ from raylite.actors.follower.segment import (
     take_apart,
 )
 from raylite.actors.follower.state import Recovered
-from raylite.actors.machine import boottime
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.storage.files import Files, RealFiles
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raylite.actors import machine
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import describe_cause
 from raylite.policies.errors import StorageFull
 
 _LOCK_RETRY_SECONDS = 0.02

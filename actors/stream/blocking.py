@@ -7,8 +7,7 @@ import os
 import socket
 
 from raylite.actors import machine
-from raylite.actors.machine import boottime
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
     HEADER,
     REPLY,

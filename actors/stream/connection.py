@@ -19,8 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.machine import boottime
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
     EMPTY,
     HEADER,

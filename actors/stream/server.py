@@ -15,7 +15,7 @@ from functools import partial
 from typing import cast
 
 from raylite.actors import machine
-from raylite.actors.os_errors import describe_cause
+from raylite.actors.machine import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
 from raylite.actors.stream.hello import (
