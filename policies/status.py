@@ -65,9 +65,9 @@ class ActorStatus(msgspec.Struct, frozen=True):
         state: The actor's current state, such as `serving` or `catching up`.
         epoch: The epoch that the primary or replica is in.
         bookmark: The bookmark of the newest committed log entry that the actor has applied, or `""`.
-        lag_ms: A replica's delay between the commit of its newest log entry and applying the entry, or None.
+        lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
         wal_bytes: The size of the SQLite write-ahead log.
-        databases: The number of databases whose logs a follower stores.
+        databases: For a follower, the number of databases whose logs it stores.
         answering: The number of followers that respond to a primary.
         needed: The number of followers that a primary needs for a quorum.
         problems: A description of each current problem. The tuple is empty if the actor is healthy.
@@ -140,10 +140,11 @@ class Verified(msgspec.Struct, frozen=True):
     """The result of `Database.verify`, which compares a live database with a copy rebuilt from cold storage.
 
     Attributes:
-        bookmark: The bookmark at which the two copies were compared.
+        bookmark: The bookmark of the state that was compared.
         pages: The number of pages in the rebuilt copy.
         digest: A hexadecimal hash of the pages of the rebuilt copy.
-        problems: A description of each problem found. The tuple is empty if both copies are intact and identical.
+        problems: A description of each problem found. The tuple is empty if the live database and the rebuilt copy
+            are intact and identical.
     """
 
     bookmark: str

@@ -131,7 +131,8 @@ def token() -> None:
         "Scopes": {
             "read": "List, inspect and export databases, and run queries that do not write.",
             "write": "Everything in `read`, and run queries that write.",
-            "admin": "Everything in `write`, and create, configure, restore, import into and delete databases.",
+            "admin": "Everything in `write`, and create, configure, restore, import into, delete and undelete "
+            "databases.",
         }
     },
     examples=["raylite token create app --scope write --database shop --days 90"],

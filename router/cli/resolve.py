@@ -27,7 +27,7 @@ from raylite.router.client.background import background
 @click.option(
     "--take-cold-storage",
     is_flag=True,
-    help="Resume uploads even though the database's history in cold storage conflicts with the live database. "
+    help="Keep the live database and resume its uploads, although cold storage holds a conflicting history. "
     "Use this option only on the original cluster, never on a cluster that was started from cloned disks.",
 )
 @data_option

@@ -611,7 +611,7 @@ class Database(_Waiting):
                 node builds the past state from cold storage and caches it.
 
         Raises:
-            ParameterError: The time is invalid, in the future, or before the earliest restore point.
+            ParameterError: The time is invalid, over 5 seconds in the future, or before the earliest restore point.
             NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
 

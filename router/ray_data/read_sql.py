@@ -25,7 +25,7 @@ def read_sql(
 ) -> ray.data.Dataset:
     """Read the result of a query into a Ray Dataset, optionally in parallel from several replicas.
 
-    This function needs the optional dependencies `raylite[data]`. The dataset includes every write acknowledged before
+    This function needs raylite's `data` extra. The dataset includes every write acknowledged before
     the call. Each block of the dataset is limited to 1,000,000 rows and 256 MiB.
 
     If `parallelism` is above 1, all blocks are read at the same bookmark, which needs cold storage. The primary first

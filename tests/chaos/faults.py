@@ -1,6 +1,6 @@
 """What a campaign does to actors, as its seed says: to their processes, streams, disks, clocks and files.
 
-docs/internals/testing.md says how much of each at once, and why not more.
+docs/internals/testing.md says how many actors each fault may affect at once.
 """
 
 from __future__ import annotations

@@ -153,7 +153,7 @@ def test_first_is_none_without_rows() -> None:
 
 def test_first_of_a_column_that_is_not_there_says_which_there_are() -> None:
     for found in (rows(("a", "b"), (1, 2)), rows(("a", "b"))):
-        with pytest.raises(StatementError, match=r"no column 'c'; its columns are \['a', 'b'\]"):
+        with pytest.raises(StatementError, match=r"no column 'c'; its columns are 'a', 'b'"):
             run(answering(found).first("c"))
 
 

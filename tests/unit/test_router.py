@@ -173,7 +173,7 @@ def test_time_runs_out_on_a_primary_that_nobody_reaches() -> None:
     error = fail(world, query(WRITE, primary=True, seconds=3.0))
     assert isinstance(error, Unreachable)
     assert str(error) == (
-        "shop: the query timed out after 3 s. Last error: it: no such actor. Nothing was applied. "
+        "database 'shop': the query timed out after 3 s. Last error: it: no such actor. Nothing was applied. "
         "Run `raylite status` to see why the database is unavailable, then try again."
     )
 

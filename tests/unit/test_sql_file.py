@@ -109,7 +109,7 @@ def test_bytes_that_are_not_utf_8_are_named_by_their_line() -> None:
 
 
 def test_a_nul_character_is_refused() -> None:
-    with pytest.raises(StatementError, match="line 3 of the file contains a NUL"):
+    with pytest.raises(StatementError, match="line 3 of the SQL file contains a NUL"):
         list(texts(io.BytesIO(b"SELECT\n1;\nSELECT '\0';")))
 
 
