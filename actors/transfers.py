@@ -115,7 +115,7 @@ class Transfers(Generic[T]):
         if found is None:
             raise Unreachable(
                 f"transfer {key} on {self._owner}",
-                "the import or export was cancelled, because it was idle for too long or the actor restarted",
+                "the import or export no longer exists. Either the client paused for too long, or the server restarted",
                 "Start the import or export again.",
             )
         self._timers[key].cancel()

@@ -125,7 +125,7 @@ def check(query: Query) -> None:
             )
     elif count != 1:
         raise StatementError(
-            f"a request in {str(query.mode)!r} mode takes exactly one SQL string, but {count} were given"
+            f"only a batch can have several SQL strings, but this request has {count} instead of one"
         )
     script = query.mode is Mode.SCRIPT
     limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
@@ -159,7 +159,7 @@ def is_small(params: Sequence[Value]) -> bool:
 def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
     """As `_check_params`, but all at once as long as all is well."""
     if not rows:
-        raise ParameterError("running a statement for many rows requires at least one row of parameters")
+        raise ParameterError("run_many() needs at least one row of parameters")
     if len(rows) > limits.MANY_ROWS:
         raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
     values = list(chain.from_iterable(rows))

@@ -31,6 +31,6 @@ def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
     return UnsupportedVersion(
         what,
         found,
-        f"raylite {RELEASE} reads {supported}",
+        f"raylite {RELEASE} can only read {supported}",
         "The data was left unchanged. Install the raylite release that wrote the data, or a later release.",
     )

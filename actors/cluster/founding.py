@@ -157,10 +157,10 @@ class DataDirectory:
                     self.set_registry_members(members)
             if self.registry_members() != members:
                 raise Corrupt(
-                    "the list of followers that store the catalogue of databases",
+                    "the registry's list of followers",
                     str(self.path / "registry.json"),
-                    "the nodes have different lists, because the system's first start was interrupted twice",
-                    "Delete this file on the node that was offline during the second attempt.",
+                    "the nodes have different lists, because raylite's first start was interrupted and then repeated",
+                    "Delete this file on the node that was offline when the start was repeated.",
                 )
         if next_follower > self._next_follower():
             self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))

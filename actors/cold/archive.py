@@ -51,9 +51,10 @@ class Held(msgspec.Struct, frozen=True):
             raise Corrupt(
                 "cold storage",
                 names.folder(self.manifest.state.database_id),
-                f"log segments between bookmark {self.newest.bookmark} and {self.gap} are missing or corrupt",
-                "Restore the segments from a backup if you have one. A database that is in use recovers without "
-                "them in about an hour. For any other database, you can delete all segments after the gap, which "
+                f"log segments after bookmark {self.newest.bookmark} are missing or corrupt "
+                f"(the log continues in {self.gap})",
+                "Restore the segments from a backup if you have one. If the database's primary is running, it repairs "
+                "cold storage in about an hour. Otherwise you can delete all segments after the gap, which "
                 "loses their writes, and try again.",
             )
 

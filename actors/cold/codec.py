@@ -93,7 +93,7 @@ def unpack(frame: bytes, size: int, where: str) -> bytes:
             raise Corrupt(
                 "cold storage",
                 where,
-                f"the compressed data does not declare the expected size of {size} bytes",
+                f"the header of the compressed data has the wrong size (expected {size} bytes)",
             )
         data = zstandard.ZstdDecompressor().decompress(frame, max_output_size=size)
     except zstandard.ZstdError as error:

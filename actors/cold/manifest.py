@@ -120,7 +120,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
             raise Corrupt(
                 "cold storage",
                 where,
-                f"the snapshot's contents (database id {state.database_id[:200]!r}) do not match its object name",
+                "the database id, bookmark or time inside the snapshot does not match its object name",
             )
         if state.bookmark.history != origin(state.database_id).history:
             raise Corrupt("cold storage", where, "the snapshot has a bookmark of another database")

@@ -79,7 +79,7 @@ class ObjectStore:
                 if self._create(name, data):
                     return
             reason = (
-                f"object {name} was not stored, "
+                f"the object {name!r} was not stored, "
                 f"because {COLD_CONFLICT_ATTEMPTS} attempts conflicted with other requests"
             )
             raise Unreachable(f"cold storage {self._address}", reason)

@@ -131,7 +131,7 @@ class LogIndex:
             raise Corrupt(
                 "the database's log",
                 f"entry {place}",
-                f"chunk {piece.number} of this entry is out of order after entry {end}",
+                f"part {piece.number} of this entry arrived out of order",
             )
         self.pieces.append(piece)
         count = len(self.pieces)

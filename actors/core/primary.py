@@ -70,8 +70,7 @@ class Gate(Generic[T]):
             return True
         if len(self._heap) >= self.bound:
             raise Overloaded(
-                f"the primary's output gate is full "
-                f"({self.bound:,} responses are waiting for a quorum to confirm writes)",
+                f"the primary already has {self.bound:,} responses that are waiting for a quorum of followers",
                 self.bound,
             )
         self._arrivals += 1

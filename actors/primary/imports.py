@@ -55,7 +55,8 @@ class Import:
         """From now on it runs; raises `OutcomeUnknown` if it did before."""
         if self.begun:
             raise OutcomeUnknown(
-                f"the database with id {self.database}", "this import has already been started"
+                f"the database with id {self.database}",
+                "this import has already been started by an earlier request",
             )
         self.begun = True
         self.stop = Stop(min(seconds, limits.LONGEST_QUERY_SECONDS))
@@ -65,7 +66,8 @@ class Import:
         """Takes bytes of the file."""
         if self.begun:
             raise OutcomeUnknown(
-                f"the database with id {self.database}", "this import has already been started"
+                f"the database with id {self.database}",
+                "this import has already been started by an earlier request",
             )
         if request.offset < 0 or request.offset + len(request.data) > self.size:
             raise ParameterError(

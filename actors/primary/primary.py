@@ -393,8 +393,8 @@ class Primary(PastMethods, Service):
         """Whoever has this primary give everything up ends it soon, or else it starts anew."""
         unended = Unreachable(
             self.name,
-            "the primary is restarting. It closed the database for hibernation or deletion, "
-            f"but that operation did not finish within {limits.SETTLED_SECONDS:g} s",
+            "the primary is restarting, because the database's hibernation or deletion "
+            f"did not finish within {limits.SETTLED_SECONDS:g} s",
         )
         if self._awaited_end is not None:  # whoever asked before asks again
             self._awaited_end.cancel()

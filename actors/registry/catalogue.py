@@ -85,7 +85,7 @@ class Catalogue:
         except ConstraintError:
             if await self.run("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
                 raise NotAllowed(
-                    f"completing the expired fork {entry.name!r}",
+                    f"creating the fork {entry.name!r} after its deadline",
                     "The fork took so long that raylite treated it as abandoned. Create the fork again.",
                 ) from None
             raise DatabaseExists(entry.name) from None

@@ -371,8 +371,8 @@ class Registry(TokenMethods, Primary):
                 entry = await self.lookup(name)
                 if new_name not in ("", entry.name):
                     raise NotAllowed(
-                        f"undeleting the existing database {entry.name!r} under a new name",
-                        "The database is not deleted. To copy it under a new name, use `raylite fork`.",
+                        f"using undelete to rename database {entry.name!r}",
+                        "That database has not been deleted. To copy it under a new name, use `raylite fork`.",
                     )
                 return entry
             name = database_name(new_name or former.name)

@@ -189,7 +189,7 @@ class Replica(Service):
         if connection is None:
             raise Unreachable(
                 primary_name(self.config.database),
-                f"{self.name} cannot forward the query, because it has no connection to this primary",
+                f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
         left = max(0.0, deadline - boottime())
         return await connection.ask(msgspec.structs.replace(query, seconds=left), left)

@@ -79,7 +79,7 @@ USE_TRANSACTION: Final = (
     "On the command line, `raylite import` runs a SQL file as one transaction."
 )
 USE_SAVEPOINT: Final = (
-    "Savepoints work only as single statements inside an open transaction. "
+    "Savepoints work only inside an open transaction, and not within a batch or script. "
     "In Python, use `transaction()`, or use `batch()` if the statements only need to commit together."
 )
 _INSIDE: Final = "A query can access only its own database. Connect to each database separately."

@@ -183,7 +183,11 @@ class Engine:
             return Execution([], False, error)
         trace, problem = self._trace, None
         if query.only_reads:
-            refusal = StatementError("attempt to write with read-only access", apsw.SQLITE_READONLY, -1)
+            refusal = StatementError(
+                "attempt to write, but this client has read-only access to the database",
+                apsw.SQLITE_READONLY,
+                -1,
+            )
         trace.on_loop = self.on_loop
         trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
         self._commits.holds = query.mode is not Mode.SCRIPT

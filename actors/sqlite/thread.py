@@ -302,7 +302,7 @@ class DatabaseThread:
         running = self._running
         if late > limits.STUCK_SECONDS and running is not None:
             error = LimitExceeded(
-                "the time that SQLite needed to interrupt a timed-out statement",
+                "the time that a statement kept running after its timeout",
                 round(late, 3),
                 limits.STUCK_SECONDS,
                 "seconds",

@@ -260,7 +260,7 @@ def dismiss_readers(folder: Path) -> None:
         raise Corrupt(
             "a database copy",
             str(folder),
-            "the copy cannot be reused safely, because another process did not stop reading it in time",
+            "raylite cannot safely update this copy after a restart, because a client is still reading it",
         ) from error
     os.pwrite(lock, bytes(os.fstat(lock).st_size), 0)  # it may be mapped: nobody believes it when it is empty
     os.close(lock)

@@ -146,7 +146,7 @@ class Generation:
             raise Corrupt(
                 "a database copy",
                 f"partly updated to bookmark {self.record.goal}",
-                f"the file may contain log entries after the requested bookmark {goal}",
+                f"the file may contain newer writes than the state to which it must be rebuilt ({goal})",
             )
         if goal != self.record.goal and goal.digest != self.record.certain.digest:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
@@ -195,7 +195,9 @@ def _examine(directory: Directory, database_id: str) -> tuple[Record | None, Pat
         raise Corrupt(
             "a database copy",
             str(directory.path),
-            "the copy belongs to another database, or may be incomplete because it was written before the last reboot",
+            "the copy belongs to another database"
+            if record.database_id != database_id
+            else "the machine has rebooted, and the copy may have lost writes because it is not fsynced",
         )
     found = [folder / DATABASE for folder in directory.folders() if (folder / DATABASE).exists()]
     if len(found) != 1:
@@ -250,8 +252,9 @@ class Replay:
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"entry {piece.place}",
-                f"the entry is after the target bookmark {self.place}, or has an unexpected page size "
-                f"({header.page_size})",
+                f"the log should have ended at bookmark {self.place}, before this entry"
+                if self.reached == self.place
+                else f"the entry has a page size of {header.page_size} instead of {PAGE_SIZE}",
             )
         for number, content in zip(pages.numbers, pages.contents, strict=True):
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))

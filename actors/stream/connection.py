@@ -306,7 +306,7 @@ class Connection(asyncio.Protocol):
         """Call `callback` with the reason soon after the connection has ended."""
         self._closed.add_done_callback(lambda closed: callback(closed.result()))
 
-    def close(self, reason: str = "this process closed the connection") -> None:
+    def close(self, reason: str = "the connection was closed by the calling process") -> None:
         """End it: whatever waits for a reply gets an error; queued bytes may still leave; handlers go on."""
         if self._reason is None:
             self._outgoing.flush()
@@ -457,9 +457,7 @@ class Connection(asyncio.Protocol):
         """A request that took some time has its answer."""
         if future.cancelled():
             answer: Payload | None = to_failure(
-                NoReply(
-                    "the actor that received the request", "the request was cancelled while it was running"
-                )
+                NoReply("the request was cancelled", "the server had already started to run it")
             )
         elif (error := future.exception()) is None:
             answer = future.result()
@@ -482,9 +480,9 @@ class Connection(asyncio.Protocol):
         try:
             self._outgoing.queue(kind, number, reply)
         except LimitExceeded as error:
-            large = f"the response is too large to send: {error.size:,} bytes (limit: {error.limit:,})"
+            large = f"{error.size:,} bytes (limit: {error.limit:,})"
             self._outgoing.queue(
-                kind, number, to_failure(OutcomeUnknown("the actor that received the request", large))
+                kind, number, to_failure(OutcomeUnknown("the response is too large to send", large))
             )
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)

@@ -90,7 +90,7 @@ class KeyForgotten(Unavailable):
     """
 
     outcome = "This attempt was not run."
-    advice = "If it was the first attempt, send the write again."
+    advice = "Send the write again only if there was no earlier attempt."
 
     def __init__(self, database: str) -> None:
         super().__init__(database)

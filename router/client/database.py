@@ -168,7 +168,7 @@ class AsyncDatabase:
         form = export_kind(target, kind)
         if form is Kind.SQLITE and chosen != Selection():
             raise ParameterError(
-                "the options that select tables, schema or data apply only to SQL exports",
+                "the `tables`, `schema` and `data` options apply only to SQL exports",
                 "Omit these options, or export to a .sql file.",
             )
         stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))

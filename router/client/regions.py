@@ -20,7 +20,7 @@ async def check_region(settings: Settings, region: str) -> None:
         return
     if settings.virtual:
         raise InvalidName(
-            region, f"there is no such region; the available regions are {', '.join(settings.virtual)}"
+            region, f"there is no such region; the available regions are: {', '.join(settings.virtual)}"
         )
     labels = sorted({node.region for node in await asked(nodes.live_nodes)})
     if region not in labels:

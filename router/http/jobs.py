@@ -83,7 +83,7 @@ class Spool:
             held = sum(map(_size, self._folder.iterdir()))
         if held > limits.HTTP_SPOOL_BYTES:
             raise Overloaded(
-                f"the gateway's temporary import and export files exceed {limits.HTTP_SPOOL_BYTES:,} bytes",
+                f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
                 limits.HTTP_SPOOL_BYTES,
                 _WAIT_ADVICE,
             )

@@ -84,7 +84,7 @@ class TokenAuthorizer:
         if self._waiting.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
             waiting = self._waiting.total()
             raise Overloaded(
-                f"too many requests ({waiting}) are waiting for the gateway to look up unknown tokens",
+                f"too many requests ({waiting}) are waiting for the gateway to validate their tokens",
                 waiting,
             )
         called_at = time.monotonic()

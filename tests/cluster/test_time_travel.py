@@ -48,7 +48,7 @@ def test_the_past_is_read_and_restored_and_sessions_go_on(system: Path, database
         database.at(bookmarks[0]).prepare("DELETE FROM t").run()
     with pytest.raises(BookmarkError):
         database.at(bookmarks[0][:-4] + "0000").prepare("SELECT 1").run()
-    with pytest.raises(ParameterError, match="oldest"):
+    with pytest.raises(ParameterError, match="before the earliest restore point"):
         database.at("2001-01-01")
 
     restored = database.restore(bookmarks[4])

@@ -42,7 +42,7 @@ def test_actors_refuse_what_clients_should_not_have_sent(tmp_path: Path) -> None
             for sql, params, kind in WRONG:
                 with pytest.raises(kind):
                     await system.query(actor, sql, *params)
-            with pytest.raises(StatementError, match="exactly one SQL string"):
+            with pytest.raises(StatementError, match="only a batch can have several SQL strings"):
                 await system.query(actor, "SELECT 1", more=("SELECT 2",))
             with pytest.raises(LimitExceeded):
                 await system.query(actor, "SELECT 1", mode=Mode.BATCH, more=("SELECT 1",) * 10_000)

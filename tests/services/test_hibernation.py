@@ -281,7 +281,9 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
 
         async def crashed() -> bool:
             return [
-                str(one) for one in system.around.crashes if "closed the database for hibernation" in str(one)
+                str(one)
+                for one in system.around.crashes
+                if "hibernation or deletion did not finish" in str(one)
             ] != []
 
         await until(crashed)

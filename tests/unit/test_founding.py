@@ -57,7 +57,7 @@ def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None
     record = directory.record()
     directory.keep(record, MEMBERS, 5)
     directory.keep(record, MEMBERS, 5)
-    with pytest.raises(Corrupt, match="first start was interrupted twice"):
+    with pytest.raises(Corrupt, match="first start was interrupted"):
         directory.keep(record, Members(MEMBERS.current[:3]), 5)
     assert directory.registry_members() == MEMBERS
 

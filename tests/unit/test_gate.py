@@ -46,7 +46,7 @@ def test_an_older_confirmation_takes_nothing_back() -> None:
 
 def test_a_full_gate_refuses_and_holds_what_it_held() -> None:
     gate = _gate(1, 2, bound=2)
-    with pytest.raises(Overloaded, match="2 responses are waiting"):
+    with pytest.raises(Overloaded, match="2 responses that are waiting"):
         gate.wait(3, "one too many")
     assert gate.confirmed(9) == ["1.0", "2.1"]
 

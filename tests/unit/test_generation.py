@@ -179,7 +179,7 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
         rebuilt.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
         generation = Generation.begin(directory, DATABASE)
         generation.set_goal(primary.tail)
-        with pytest.raises(Corrupt, match="may contain log entries after"):
+        with pytest.raises(Corrupt, match="may contain newer writes"):
             replay(generation, rebuilt.entries, rebuilt.tail)
 
 

@@ -119,7 +119,7 @@ def test_one_that_nothing_ends_is_given_up_and_told_of_once(monkeypatch: pytest.
         thread, gate, stuck = DatabaseThread("db"), threading.Event(), list[Error]()
         thread.watch(Statement(gate, ends=False), stuck.append)
         running, waiting = thread.run(gate.wait), thread.run(lambda: 1)
-        with pytest.raises(LimitExceeded, match="interrupt a timed-out statement"):
+        with pytest.raises(LimitExceeded, match="kept running after its timeout"):
             await running
         assert len(stuck) == 1
         gate.set()
