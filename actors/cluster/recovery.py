@@ -70,7 +70,10 @@ def _decided(address: str) -> SystemRecord:
     rebuilt = rebuilt_of(Archive(store, owner.registry_id))
     if rebuilt.bookmark == str(origin(owner.registry_id)):
         raise Corrupt(
-            "cold storage", names.folder(owner.registry_id), "the catalogue of databases was never uploaded"
+            "cold storage",
+            names.folder(owner.registry_id),
+            "the catalogue of databases is missing, because it was never uploaded",
+            "Recover from a backup, or from the followers' disks with `raylite up`.",
         )
     return SystemRecord(
         RECORD_VERSION,

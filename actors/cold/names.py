@@ -164,7 +164,7 @@ class ChunkName(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if _RUN.fullmatch(self.run) is None or len(self.digest) != CHUNK_DIGEST_BYTES:
             raise ParameterError(
-                f"a snapshot chunk in cold storage has an invalid name (upload id {self.run[:40]!r}, "
+                f"cannot build an object name for a snapshot chunk from invalid parts (upload id {self.run[:40]!r}, "
                 f"checksum of {len(self.digest)} bytes)"
             )
 

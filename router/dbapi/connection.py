@@ -310,7 +310,7 @@ class Connection:
         """Run statements atomically and return the rows of each statement. Deprecated: use `batch`.
 
         Args:
-            texts: The statements, as `raylite.policies.query.Statement` objects.
+            texts: The SQL statements with their parameters. `Text` is an alias of `raylite.policies.query.Statement`.
         """
         warnings.warn("Connection.run_batch() is deprecated; use batch()", DeprecationWarning, stacklevel=2)
         return self._run_batch(list(texts))

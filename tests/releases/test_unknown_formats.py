@@ -19,7 +19,7 @@ from raylite.policies.versions import DATA_FORMAT
 from raylite.router.cli.main import main
 
 LATER = DATA_FORMAT + 1
-BOTH_VERSIONS = f"version {LATER}, but raylite .* reads versions 1 to {DATA_FORMAT}"
+BOTH_VERSIONS = f"version {LATER}, but raylite .* can only read versions 1 to {DATA_FORMAT}"
 
 
 @pytest.fixture(autouse=True)

@@ -276,7 +276,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
             await ask("undelete", back.database_id)
         old = await ask("undelete", back.database_id, "old")
         assert (old.name, await rows(old)) == ("old", kept)
-        with pytest.raises(NotAllowed, match="existing database 'old' under a new name"):
+        with pytest.raises(NotAllowed, match="using undelete to rename database 'old'"):
             await ask("undelete", old.database_id, "other")
         with pytest.raises(DatabaseNotFound):
             await ask("undelete", "never")

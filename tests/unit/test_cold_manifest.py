@@ -154,7 +154,7 @@ def test_a_manifest_under_another_s_name_is_damage() -> None:
     store = MemoryStore()
     made = Archive(store, "07e2").found(new_run())
     store.put(str(FORKED.state.name), made.encode())
-    with pytest.raises(Corrupt, match=r"\(database id '07e2'\) do not match"):
+    with pytest.raises(Corrupt, match="does not match its object name"):
         read_manifest(store, FORKED.state.name)
 
 

@@ -416,7 +416,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         world.removal.due = False
         await world.look()
         assert (await world.notes(), world.removal.due) == ([CHILD], True)
-        with pytest.raises(NotAllowed, match="creating the fork .* after its deadline"):
+        with pytest.raises(NotAllowed, match=r"creating the fork .* after its deadline"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
         assert [one.name for one in await world.catalogue.all()] == [DATABASE, "made"]
         assert of(world.store, CHILD)

@@ -117,6 +117,8 @@ def test_unknown_version_is_refused_without_a_write(write):
         write(disk, patch)
         checkpoint.write(disk, DIRECTORY, Checkpoint(2, ()))  # a start would remove segment 1
     steps = disk.steps
-    with pytest.raises(UnsupportedVersion, match=r"has (format version 9|kind 99), but raylite \S+ reads"):
+    with pytest.raises(
+        UnsupportedVersion, match=r"has (format version 9|kind 99), but raylite \S+ can only read"
+    ):
         opened(disk)
     assert (disk.steps, disk.open_descriptors) == (steps, 0)

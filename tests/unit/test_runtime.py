@@ -137,5 +137,5 @@ def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         api, "settings", lambda: Settings("system", "", b"", Regions(), virtual=("enam", "weur"))
     )
-    with pytest.raises(InvalidName, match="the available regions are enam, weur"):
+    with pytest.raises(InvalidName, match="the available regions are: enam, weur"):
         asyncio.run(api.connect_async("shop", region="mars"))
