@@ -109,7 +109,7 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
         begin(data, address, ())
     (tmp_path / "store" / marker.NAME).unlink()
     marker.claim(open_store(address), Marker("old", REGISTRY))
-    with pytest.raises(Corrupt, match="the catalogue of databases was never uploaded"):
+    with pytest.raises(Corrupt, match="catalogue of databases is missing, because it was never uploaded"):
         begin(data, address, ())
     assert data.holding() == Holding()
 
