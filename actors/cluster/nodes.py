@@ -41,6 +41,8 @@ ZONE_LABEL = "ray.io/availability-zone"
 NODE_LABEL = "ray.io/node-id"
 NO_REGION = "local"
 """The region of nodes without a label."""
+_PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
+"""Built at import, because msgspec can crash if two threads decode a type for the first time at once."""
 _PLAN = b"registry-plan"
 _POLICY = b"routing-policy"
 _VERSION = b"version"
@@ -265,7 +267,7 @@ def recall() -> RegistryPlan | None:
         return None
     version: bytes | None = kv._internal_kv_get(_VERSION, namespace=NAMESPACE.encode())
     compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED)
-    return msgspec.msgpack.decode(found, type=RegistryPlan)
+    return _PLAN_DECODER.decode(found)
 
 
 def incompatible_nodes() -> list[str]:

@@ -1,0 +1,44 @@
+"""Threads that connect at the same moment decode the system's plan without crashing the interpreter."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import os, sys, threading
+import msgspec
+from raylite.actors.cluster import nodes
+from raylite.policies.system import RegistryPlan
+
+plan = msgspec.msgpack.encode(dict.fromkeys(RegistryPlan.__struct_fields__))
+nodes.kv._internal_kv_get = lambda key, namespace: plan if key == nodes._PLAN else None
+nodes.compatibility.check_cluster = lambda version: None
+sys.setswitchinterval(1e-6)
+
+def recall(barrier):
+    barrier.wait()
+    for _ in range(50):
+        try:
+            nodes.recall()
+        except msgspec.ValidationError:  # the decoder has run, which is all that matters here
+            pass
+
+statuses = set()
+for _ in range(40):  # only a process's first decode can race
+    if not (child := os.fork()):
+        barrier = threading.Barrier(6)
+        threads = [threading.Thread(target=recall, args=(barrier,)) for _ in range(6)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        os._exit(0)
+    statuses.add(os.waitpid(child, 0)[1])
+print(statuses)
+"""
+
+
+def test_first_decode_of_the_plan_is_thread_safe():
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=True
+    )
+    assert done.stdout.strip() == "{0}", done.stderr
