@@ -66,7 +66,7 @@ def test_readme_examples(tmp_path, environment):
         "PATH": os.pathsep.join([str(venv / "bin"), environment["PATH"]]),
         "PIP_NO_INDEX": "1",
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as --no-build-isolation
-        "PYTEST_ADDOPTS": "--numprocesses=0 tests/unit/test_names.py",
+        "PYTEST_ADDOPTS": "--numprocesses=0 tests/unit/policies/test_names.py",
     }
     run_page("README.md", clone, environment)
     installed = run(["python", "-c", "import raylite; print(raylite.__file__)"], env=environment, timeout=100)

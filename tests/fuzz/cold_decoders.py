@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS
+from tests.unit.actors.cold.test_manifest import FORKED
 from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore, new_run
-from tests.unit.test_cold_manifest import FORKED
 
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file, write_cluster_file

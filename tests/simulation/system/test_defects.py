@@ -14,8 +14,8 @@ import msgspec
 import pytest
 from tests.simulation.system import test_promises as promises
 from tests.simulation.system import test_transactions as transactions
-from tests.unit import test_primary_file as primary_file
-from tests.unit.test_primary_file import Copy
+from tests.unit.actors.primary import test_file as primary_file
+from tests.unit.actors.primary.test_file import Copy
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Membership

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import apsw
 import pytest
-from tests.unit.test_engine import Database, batch
+from tests.unit.actors.sqlite.test_engine import Database, batch
 
 from raylite.actors.sqlite.connection import viewed
 from raylite.actors.sqlite.load import Load, LoadingEngine

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.unit.actors.follower.test_records import members, places
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import entries
-from tests.unit.test_log_records import members, places
 
 from raylite.actors.core.log import Location
 from raylite.actors.follower import checkpoint as log_checkpoint

@@ -7,9 +7,9 @@ from random import Random
 
 import msgspec
 import pytest
+from tests.unit.actors.follower.test_stored_logs import Life
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DATABASES, entry, piece_of
-from tests.unit.test_stored_logs import Life
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import Base, StorePiece

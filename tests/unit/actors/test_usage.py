@@ -131,16 +131,16 @@ def test_metrics_table_describes_exactly_the_reported_metrics() -> None:
 
 
 def test_the_dashboard_asks_for_every_metric_and_no_other() -> None:
-    dashboard = json.loads((Path(__file__).parents[2] / "docs/monitoring/grafana.json").read_text())
+    dashboard = json.loads((Path(__file__).parents[3] / "docs/monitoring/grafana.json").read_text())
     asked = " ".join(target["expr"] for panel in dashboard["panels"] for target in panel["targets"])
     unasked = {"raylite_query_seconds_sum", "raylite_query_seconds_count"}
     assert set(re.findall(r"ray_(raylite_\w+)", asked)) == {name for name, _, _ in metrics()} - unasked
 
 
 def test_alerts_ask_for_metrics_that_there_are_and_say_what_to_do() -> None:
-    rules = (Path(__file__).parents[2] / "docs/monitoring/alerts.yml").read_text()
+    rules = (Path(__file__).parents[3] / "docs/monitoring/alerts.yml").read_text()
     assert set(re.findall(r"ray_(raylite_\w+)", rules)) <= {name for name, _, _ in metrics()}
-    manual = (Path(__file__).parents[2] / "docs/operations/monitoring.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operations/monitoring.md").read_text()
     assert set(re.findall(r"alert: (\w+)", rules)) == set(
         re.findall(r"^\| `(Raylite\w+)` \|", manual, re.MULTILINE)
     )

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.unit.test_engine import Database, batch, run
+from tests.unit.actors.sqlite.test_engine import Database, batch, run
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.load import opened

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 import pytest
+from tests.unit.actors.follower.test_journal_damage import stored
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, entry, opened, piece_of, place_of
-from tests.unit.test_log_damage import stored
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import Base, Location, StoreBase

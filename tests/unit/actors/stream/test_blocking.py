@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
-from tests.unit.test_stream_tls import certified
 
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
