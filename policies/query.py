@@ -82,6 +82,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     transaction: random bytes that name the transaction which its caller has opened, and in which it runs, or none;
     step: how many queries that has had before; the first one begins it. only_reads: its caller may not write.
     recalls: what `last_insert_rowid()` and `changes()` are to its session, None: what they are to whoever wrote last.
+    expect_read: run it on a read-only connection. It never writes: if it would, the response is `NEEDS_WRITER`.
     """
 
     database: str
@@ -101,6 +102,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     step: int = 0
     only_reads: bool = False
     recalls: tuple[int, int] | None = None
+    expect_read: bool = False
 
 
 _SMALLEST: Final = -(1 << 63)
@@ -282,6 +284,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
     error: str
     fields: tuple[str | int | float, ...]
     bookmark: str = ""
+
+
+NEEDS_WRITER: Final = Failure("NeedsWriter", ())
+"""The response to a query with `expect_read` that can write. Nothing was applied. The client resends it as a write."""
 
 
 Known = TypeVar("Known")

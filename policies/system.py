@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
@@ -71,6 +72,7 @@ class Settings(msgspec.Struct, frozen=True):
     cold: str = ""
     hibernate_seconds: float = limits.HIBERNATE_SECONDS
     retention_seconds: float = limits.COLD_RETENTION_SECONDS
+    config: Config = DEFAULT_CONFIG
 
     def __repr__(self) -> str:
         return f"<settings of system {self.system_id} in {self.data_dir}>"  # without its key
