@@ -2,11 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import NamedTuple
+
 import msgspec
+
+from raylite.policies.errors import NotAllowed, ParameterError
+
+_DAY_SECONDS = 86_400
+
+
+class Range(NamedTuple):
+    """The inclusive bounds of a setting."""
+
+    minimum: int
+    maximum: int
+
+
+RANGES = {
+    # A query needs time to wake its database. A day keeps every wait finite.
+    "query_seconds": Range(1, _DAY_SECONDS),
+    "max_query_seconds": Range(1, _DAY_SECONDS),
+    # An open transaction blocks every other write.
+    "transaction_seconds": Range(1, 3600),
+    "transaction_idle_seconds": Range(1, 3600),
+    # The page caches of a process's connections share the heap.
+    "sqlite_heap_bytes": Range(64 << 20, 1 << 40),
+    "result_rows": Range(1, 1_000_000_000),
+    # A result travels in one frame (`limits.FRAME_BYTES`).
+    "result_bytes": Range(1 << 10, 256 << 20),
+    # A lease must outlast several heartbeats, and a takeover must fit in `limits.START_SECONDS`.
+    "lease_seconds": Range(2, 30),
+}
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Timeouts and limits that apply to every database of a system."""
+    """Timeouts and limits that apply to every database of a system.
+
+    Pass an instance as `settings` to `raylite.init` or `raylite.local`. The settings reference lists the ranges.
+
+    Raises:
+        ParameterError: A value is outside its range, or `query_seconds` exceeds `max_query_seconds`.
+    """
 
     query_seconds: float = 30.0
     """Timeout of a query whose caller sets none. It includes waits and retries."""
@@ -25,5 +62,75 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     lease_seconds: float = 2.0
     """Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
 
+    def __post_init__(self) -> None:
+        for name in self.__struct_fields__:
+            check_setting(name, getattr(self, name))
+        if self.query_seconds > self.max_query_seconds:
+            raise ParameterError(
+                f"query_seconds ({self.query_seconds:g}) exceeds max_query_seconds ({self.max_query_seconds:g})",
+                "Lower query_seconds or raise max_query_seconds.",
+            )
+
+
+def check_setting(name: str, value: object) -> None:
+    """Raise `ParameterError` unless `name` is a setting and `value` is within its range."""
+    if name not in RANGES:
+        raise ParameterError(f"{name!r} is not a setting", f"The settings are {', '.join(RANGES)}.")
+    minimum, maximum = RANGES[name]
+    is_time = name.endswith("_seconds")
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        # NaN fails both comparisons.
+        if (is_time or isinstance(value, int)) and minimum <= value <= maximum:
+            return
+    raise ParameterError(
+        f"{value!r} is not a valid value for {name}",
+        f"Use {'a number' if is_time else 'an integer'} from {minimum:,} to {maximum:,}.",
+    )
+
 
 DEFAULT_CONFIG = Config()
+
+
+def checked_overrides(given: Mapping[str, float] | Config | None) -> dict[str, float]:
+    """Return the settings that `given` sets, each checked on its own. A `Config` sets all of them.
+
+    Raises:
+        ParameterError: A name is unknown, or a value is outside its range.
+    """
+    if given is None:
+        return {}
+    if isinstance(given, Config):
+        return msgspec.structs.asdict(given)
+    if not isinstance(given, Mapping):
+        raise ParameterError(
+            f"settings must be a mapping or a raylite.Config, not {type(given).__name__}",
+            'For example, pass {"query_seconds": 60}.',
+        )
+    for name, value in given.items():
+        check_setting(name, value)
+    return dict(given)
+
+
+def checked_config(given: Mapping[str, float] | Config | None, base: Config = DEFAULT_CONFIG) -> Config:
+    """Return `base` with the given settings replaced. Raise `ParameterError` if the result is invalid."""
+    return Config(**(msgspec.structs.asdict(base) | checked_overrides(given)))
+
+
+def changed_settings(config: Config) -> dict[str, float]:
+    """Return the settings that differ from their defaults."""
+    values = msgspec.structs.asdict(config)
+    return {name: value for name, value in values.items() if value != getattr(DEFAULT_CONFIG, name)}
+
+
+def check_running_config(given: Mapping[str, float] | Config | None, running: Config) -> None:
+    """Raise `NotAllowed` if a given setting differs from that of a running system, which cannot change it."""
+    different = [
+        f"{name} from {getattr(running, name):.15g} to {value:.15g}"
+        for name, value in checked_overrides(given).items()
+        if value != getattr(running, name)
+    ]
+    if different:
+        raise NotAllowed(
+            f"changing {' and '.join(different)} while raylite is running",
+            "Stop raylite, then start it with the new settings.",
+        )

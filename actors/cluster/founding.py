@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from raylite.actors.follower.segment import LOCK, OWNER, Owner
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.policies import limits
+from raylite.policies.config import Config, changed_settings, checked_config
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.system import RECORD_VERSION, SystemRecord
@@ -222,6 +223,26 @@ class DataDirectory:
         if given not in (0, before):
             self._replace("retention.json", msgspec.json.encode(given))
         return given or before
+
+    def read_config(self) -> Config:
+        """Return the settings of the previous start. Raise `Corrupt` if the stored ones are invalid."""
+        try:
+            return checked_config(self._read("settings.json", dict[str, Any]))
+        except ParameterError as error:
+            raise Corrupt(
+                "the stored settings",
+                str(self.path / "settings.json"),
+                error.message,
+                "Correct the file, or delete it to return to the default settings.",
+            ) from error
+
+    def update_config(self, overrides: Mapping[str, float] | Config | None) -> Config:
+        """Apply `overrides` to the stored settings, store the result for later starts, and return it."""
+        stored = self.read_config()
+        config = checked_config(overrides, stored)
+        if config != stored:
+            self._replace("settings.json", msgspec.json.encode(changed_settings(config)))
+        return config
 
     @property
     def is_copy(self) -> bool:

@@ -32,6 +32,7 @@ from raylite.actors.service import node_directory
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
+from raylite.policies.config import checked_config
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.placement import choose_followers
 from raylite.policies.quorum import Member, Members, majority
@@ -217,15 +218,17 @@ def start_system(
     hibernate_seconds: float = limits.HIBERNATE_SECONDS,
     retention_seconds: float = 0.0,
     patience: float = 0.0,
+    overrides: Mapping[str, float] | None = None,
 ) -> Settings:
     """Starts every actor of the system in `directory`, which it founds if there is none; waits until it is open.
 
     Each follower starts on the node that has its journal. virtual: names of the regions that share this process'
     node; empty: the nodes' labels are the regions; cold: see `cold_address`; retention_seconds: see
-    `DataDirectory.retention`; patience: seconds for which it is asked
+    `DataDirectory.retention`; overrides: see `DataDirectory.update_config`; patience: seconds for which it is asked
     again whether the registry is open. Raises `Unreachable` if that does not open in time, `ForeignDirectory` if a
     disk has another system's files, `Corrupt` if two have one follower's.
     """
+    checked_config(overrides, directory.read_config())  # fail before anything is changed
     if nodes.recall() is None:  # an earlier start was cut, perhaps that of another directory's system
         for left_over in (*ray_actors.named("follower:"), REGISTRY, ROUTING):
             ray_actors.kill_named(left_over)
@@ -238,7 +241,7 @@ def start_system(
     address = cold_address(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
-        directory.retention(retention_seconds),
+        directory.retention(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
     members = directory.registry_members()
     # Before the registry has members followers that are away hold nothing: an earlier start was cut.

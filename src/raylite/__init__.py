@@ -34,6 +34,7 @@ from raylite.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies.config import Config
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.policies.versions import RELEASE
 from raylite.router.client.api import connect, connect_async, init, local, set_routing_policy, shutdown
@@ -54,6 +55,7 @@ __all__ = [
     "AsyncTransaction",
     "BookmarkError",
     "Cancelled",
+    "Config",
     "ConstraintError",
     "Corrupt",
     "Database",
