@@ -1,0 +1,104 @@
+"""The SQL tokenizer. It follows SQLite's lexical rules and takes linear time.
+
+`tokens` yields every token. The other functions are built from the same patterns, and skip the tokens that a
+caller does not need without a Python step for each. An unclosed quote or comment extends to the end of the text.
+
+The patterns use atomic groups, because a possessive repeat of a group is broken before Python 3.11.5.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+
+class TokenKind(enum.StrEnum):
+    """The class of a token. `WORD` is a keyword or a bare identifier. `SYMBOL` is any other single character."""
+
+    COMMENT = "comment"
+    STRING = "string"
+    BLOB = "blob"
+    QUOTED_NAME = "quoted_name"
+    NUMBER = "number"
+    PARAMETER = "parameter"
+    WORD = "word"
+    SYMBOL = "symbol"
+
+
+class Token(NamedTuple):
+    """A token and its offset in the SQL text."""
+
+    kind: TokenKind
+    text: str
+    start: int
+
+    @property
+    def end(self) -> int:
+        """The offset after the token's last character."""
+        return self.start + len(self.text)
+
+
+# Every character outside ASCII can be part of a name. The classes are negated because that compiles much faster.
+_NAME_START: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_NAME_PART: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_SPACE: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
+_COMMENT: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
+_STRING: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
+_QUOTED_NAME: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
+_WORD: Final = rf"{_NAME_START}{_NAME_PART}*+"
+_PATTERNS: Final = {
+    TokenKind.COMMENT: _COMMENT,
+    TokenKind.STRING: _STRING,
+    TokenKind.BLOB: r"[xX]'[^']*+'?",
+    TokenKind.QUOTED_NAME: _QUOTED_NAME,
+    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_PART}*+",
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_PART}++",
+    TokenKind.WORD: _WORD,
+    TokenKind.SYMBOL: r"(?s:.)",
+}
+_KINDS: Final = dict(enumerate(_PATTERNS, 1))
+_TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _PATTERNS.values())]))
+_FIRST_WORD: Final = re.compile(rf"(?>(?:{_SPACE}|;|{_COMMENT})*)({_WORD})?")
+
+
+def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Token]:
+    """Yield the tokens from offset `start` on. White space is left out, and so are comments unless requested."""
+    for match in _TOKEN.finditer(sql, start):
+        if match.lastindex is not None:
+            kind = _KINDS[match.lastindex]
+            if comments or kind is not TokenKind.COMMENT:
+                yield Token(kind, match[0], match.start())
+
+
+def first_word(sql: str) -> str:
+    """Return the statement's first word in upper case, or "". Comments and empty statements are skipped."""
+    match = _FIRST_WORD.match(sql)
+    return (match[1] or "").upper() if match else ""
+
+
+def _skipping_to(symbols: str) -> re.Pattern[str]:
+    """Compile a pattern that matches up to the next of `symbols` outside quotes and comments, which is its group 1."""
+    plain = rf"""[^{symbols}'"`\[/-]++"""
+    return re.compile(rf"(?>(?:{plain}|{_STRING}|{_QUOTED_NAME}|{_COMMENT}|[/-])*)([{symbols}])")
+
+
+_NEXT_PARENTHESIS: Final = _skipping_to("()")
+
+
+def main_keyword(sql: str) -> str:
+    """Return `first_word`, or for a WITH statement the keyword after its common table expressions, or ""."""
+    word = first_word(sql)
+    if word != "WITH":
+        return word
+    depth = offset = 0
+    while (match := _NEXT_PARENTHESIS.match(sql, offset)) is not None:
+        offset = match.end()
+        depth += 1 if match[1] == "(" else -1
+        if depth == 0:
+            # AS follows a list of column names, and a comma precedes the next table expression.
+            following = next(tokens(sql, offset), None)
+            if following and following.kind is TokenKind.WORD and following.text.upper() != "AS":
+                return following.text.upper()
+    return ""
