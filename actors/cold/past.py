@@ -18,6 +18,7 @@ from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import Files, RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
 from raylite.policies.limits import COLD_CACHE_BYTES, COLD_LEFTOVER_SECONDS
 from raylite.policies.query import Query
@@ -106,9 +107,9 @@ def forget(directory: Path, database_id: str) -> None:
         path.unlink(missing_ok=True)
 
 
-def execute(path: Path, query: Query, seconds: float) -> Execution:
+def execute(path: Path, query: Query, seconds: float, config: Config = DEFAULT_CONFIG) -> Execution:
     """What a query finds in such a file."""
-    with contextlib.closing(Engine.past(path)) as engine:
+    with contextlib.closing(Engine.past(path, config)) as engine:
         return engine.execute(query, seconds)
 
 

@@ -178,8 +178,6 @@ def connect(path: str, flags: int, *, guest: bool = False) -> Connection:
 
     flags: SQLITE_OPEN_*; guest: the process is not ours, and does not wait.
     """
-    if not guest:
-        apsw.hard_heap_limit(limits.SQLITE_HEAP_BYTES)  # of the whole process
     made = apsw.Connection(path, flags, statementcachesize=STATEMENTS_KEPT)
     if _REGEXP is not None:
         made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)

@@ -46,6 +46,7 @@ from raylite.actors.sqlite.pragmas import is_on
 from raylite.actors.sqlite.trace import Traced, Tracer, mark_changed
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
     Corrupt,
     Error,
@@ -105,28 +106,41 @@ class Engine:
         path: str,
         flags: int,
         on_commit: OnCommit | None,
+        config: Config,
         *,
         reader: bool,
         judges: bool = False,
+        beside: bool = False,
         guest: bool = False,
     ) -> None:
         """Use `writer`, `reader`, `beside`, `guest` or `past`."""
         self._path, self._reader, self._judges = path, reader, judges
+        self._beside = beside
+        self._counters = (0, 0, 0)
         self.under_way: Query | None = None
         self.is_open = self._has_settings = self._has_written = self._has_savepoint = self.on_loop = False
         self._row_id = 0
         self._authorizer = Authorizer()
         self._commits = Commits(on_commit)
+        if not guest:
+            apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
             self._connection = connect(path, flags, guest=guest)
             if not guest:  # what such a one cannot run is asked of its replica
                 add_functions(self._connection)
             self._own = OwnStatements(self._connection, self._authorizer)
             self._trace = Tracer(
-                self._connection, self._authorizer, self._commits, reader, elsewhere=reader and not judges
+                self._connection,
+                self._authorizer,
+                self._commits,
+                config,
+                reader,
+                elsewhere=reader and not judges,
             )
             if not guest:
                 self._connection.create_scalar_function("changes", self._trace.changed, 0)
+            if beside:
+                self._connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
             self._cursor = self._new_cursor()
             self._plain = self._connection.cursor()  # for statements that were judged just before
             self._set_up()
@@ -136,37 +150,40 @@ class Engine:
             raise translate(error, path) from error
 
     @classmethod
-    def writer(cls, path: str, on_commit: OnCommit | None = None) -> Self:
+    def writer(cls, path: str, on_commit: OnCommit | None = None, config: Config = DEFAULT_CONFIG) -> Self:
         """The one writer of an existing database in WAL mode; raises `Corrupt` if it is none.
 
         on_commit is called once after each commit, outside SQLite, with the frames that the WAL holds up to it, and
         with what the queries did that are all of it, none of a SCRIPT; a statement that changes nothing makes no
         commit. If it raises, so does `execute`, and the engine is done for.
         """
-        return cls(path, apsw.SQLITE_OPEN_READWRITE, on_commit, reader=False)
+        return cls(path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, reader=False)
 
     @classmethod
-    def reader(cls, path: str) -> Self:
+    def reader(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
         """A read-only connection to a database in WAL mode that this process, or another, keeps open and writes."""
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, reader=True)
+        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True)
 
     @classmethod
-    def beside(cls, path: str) -> Self:
-        """A reader beside the writer of the same process. It forwards what is not read-only, and judges all else."""
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, reader=True, judges=True)
+    def beside(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
+        """Open a read-only connection in the writer's process.
+
+        A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
+        """
+        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True, judges=True, beside=True)
 
     @classmethod
-    def guest(cls, path: str) -> Self:
+    def guest(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
         """A reader in a process that is not ours: it sets no limit to what that one does, and waits for no lock."""
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, reader=True, guest=True)
+        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True, guest=True)
 
     @classmethod
-    def past(cls, path: Path) -> Self:
+    def past(cls, path: Path, config: Config = DEFAULT_CONFIG) -> Self:
         """A reader of a whole database file that nobody writes, ever: it needs no WAL, and takes no lock.
 
         It forwards what is not read-only; what does not compile has no other judge.
         """
-        return cls(*immutable(path), None, reader=True, judges=True)
+        return cls(*immutable(path), None, config, reader=True, judges=True)
 
     def execute(
         self, query: Query, seconds: float, refusal: Error | None = None, patience: float = math.inf
@@ -199,6 +216,10 @@ class Engine:
                 raise
             problem = self._failed(caught)
         trace.end()
+        if trace.forward and query.only_reads and self._beside:
+            trace.forward, problem = False, refusal
+        if trace.wrote and not self.is_open and (problem is None or isinstance(problem, PartlyApplied)):
+            self._publish_counters()
         self._has_settings = self._has_settings or self._authorizer.settings
         self._has_written = self.is_open and (self._has_written or trace.wrote)
         if self._has_settings and not self.is_open:
@@ -260,6 +281,7 @@ class Engine:
             self._connection.set_last_insert_rowid(row_id)
             self._commits.release(())
             raise Apart(cause, broke=broke)
+        self._publish_counters()
         executions: list[Execution] = []
         for done, wrote in ran:
             if changed:
@@ -267,6 +289,24 @@ class Engine:
             executions.append(Execution([one.result(size) for one in done], wrote))
         self._commits.release(executions)
         return executions
+
+    @property
+    def counters(self) -> tuple[int, int, int]:
+        """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last committed write.
+
+        Any thread may read this. It never reflects an open transaction.
+        """
+        return self._counters
+
+    def set_counters(self, counters: tuple[int, int, int]) -> None:
+        """Make SQL on a `beside` reader report the writer's `counters`. A query's `recalls` take precedence."""
+        if counters is not self._counters:
+            self._counters = counters
+            self._trace.writer_changes = counters[1]
+            self.set_last_row_id(counters[0])
+
+    def _publish_counters(self) -> None:
+        self._counters = self._trace.last_row_id, self._connection.changes(), self._connection.total_changes()
 
     @property
     def last_row_id(self) -> int:
@@ -335,11 +375,11 @@ class Engine:
 
     def digest(self) -> tuple[int, str]:
         """How many pages the database has, and a digest of all their bytes, of one snapshot. Holds all in memory."""
-        apsw.hard_heap_limit(0)
+        heap_bytes = apsw.hard_heap_limit(0)
         try:
             image = self._connection.serialize("main")
         finally:
-            apsw.hard_heap_limit(limits.SQLITE_HEAP_BYTES)
+            apsw.hard_heap_limit(heap_bytes)
         return len(image) // self._size.page_bytes, blake2b(image, digest_size=16).hexdigest()
 
     def close(self) -> None:
@@ -512,6 +552,9 @@ class Engine:
         self._clean_up()
         others_judge = isinstance(caught, apsw.Error) and isinstance(error, _PRIMARY_JUDGES)
         if self._reader and not self._judges and others_judge:
+            self._trace.forward = True
+        elif self._beside and isinstance(caught, apsw.ReadOnlyError):
+            # A function or virtual table can write from within a statement that SQLite reports as read-only.
             self._trace.forward = True
         return self._with_kept(refusal or error)
 

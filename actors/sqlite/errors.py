@@ -77,7 +77,7 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
 
 def _too_large() -> LimitExceeded:
     """The same query needs as much anywhere: nobody is to repeat it."""
-    size = limits.SQLITE_HEAP_BYTES
+    size = apsw.hard_heap_limit(-1)  # a negative value only reads the limit
     return LimitExceeded(
         "the memory that the statement needs",
         size,

@@ -58,6 +58,8 @@ class LoadingEngine(Engine):
             transaction.commit()
             self._commits.settle()
             self._count(load, changes)
+            self._trace.last_row_id = load.last_row_id
+            self._publish_counters()
         except CAUGHT as caught:
             if self._commits.broken:
                 raise

@@ -35,6 +35,7 @@ from raylite.actors.sqlite.authorizer import (
 )
 from raylite.actors.sqlite.connection import STATEMENTS_KEPT, Connection, Cursor, Dialects, Measures, Row
 from raylite.policies import limits
+from raylite.policies.config import Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, NotAllowed, StatementError
 from raylite.policies.query import Mode, Rows, Statement, StatementMeta, Value, is_small
 
@@ -80,17 +81,20 @@ class Tracer:
         connection: Connection,
         authorizer: Authorizer,
         commits: Commits,
+        config: Config,
         reader: bool,
         *,
         elsewhere: bool = False,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
         self._reader, self._elsewhere = reader, elsewhere
+        self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
+        self.writer_changes = 0
         self._current: Traced | None = None
         self._is_wide = False
         self._stopped: Error | None = None
         self._scanned = 0
-        self._query_end = self._end = self._patient_until = math.inf
+        self._end = self._patient_until = math.inf
         self.aside = ""
         self._check: Callable[[], None] | None = None
         self._number = 0
@@ -120,7 +124,7 @@ class Tracer:
         patience: float = math.inf,
         recalls: tuple[int, int] | None = None,
     ) -> None:
-        """A query begins. seconds: until its end; each of its statements may take STATEMENT_SECONDS of them.
+        """A query begins. seconds: until its end.
 
         number: see `cancel`; refusal: what a statement that is not read-only gets instead of being run; patience:
         seconds after which the query is put `aside` if all that it has done is read, unless it is a script; recalls:
@@ -143,8 +147,7 @@ class Tracer:
         self._current = self._stopped = None
         self.row = 0
         self._began = boottime()
-        self._query_end = self._began + max(0.0, seconds)
-        self._end = min(self._query_end, self._began + limits.STATEMENT_SECONDS)
+        self._end = self._began + max(0.0, seconds)
         self._patient_until = math.inf if mode is Mode.SCRIPT else self._began + patience
         steps = _LOOP_STEPS if self.on_loop else _PROGRESS_STEPS
         if steps != self._steps:
@@ -168,12 +171,12 @@ class Tracer:
         them. `loaded` counts them, `scanned` rows.
         """
         self.start(Mode.SCRIPT, seconds, refusal=refusal)
-        self._loading, self._end, self.loaded, self.scanned = True, self._query_end, 0, 0
+        self._loading, self.loaded, self.scanned = True, 0, 0
         self._check = check
 
     def end(self) -> None:
         """The query is over: from here on nothing expires."""
-        self._query_end = self._end = self._patient_until = math.inf
+        self._end = self._patient_until = math.inf
         self._text, self._check = "", None
 
     def text(self, sql: str) -> None:
@@ -257,9 +260,9 @@ class Tracer:
                 assert self._current is not None, "rows are a statement's"
                 self._current.rows.append(row)
                 self._rows += 1
-                if self._rows > limits.RESULT_ROWS:
+                if self._rows > self._max_rows:
                     self._interrupt(
-                        LimitExceeded("the result", self._rows, limits.RESULT_ROWS, "rows", _PAGINATE)
+                        LimitExceeded("the result", self._rows, self._max_rows, "rows", _PAGINATE)
                     )
                 self._charge(row_bytes(row) + self._repeated)
         except (UnicodeDecodeError, MemoryError):
@@ -391,7 +394,7 @@ class Tracer:
         current = self._current
         wrote = any(changes_rows(one.judged.sql) and not one.judged.readonly for one in self.done)
         if self.recalls is None or wrote or current is None or not _CHANGES.search(current.judged.sql):
-            return self._connection.changes()
+            return self.writer_changes if self._reader else self._connection.changes()
         return self.recalls[1]
 
     def drop(self) -> None:
@@ -414,7 +417,7 @@ class Tracer:
 
     def _charge(self, size: int) -> None:
         self.bytes += size
-        most = limits.RESULT_BYTES if self._measures is None else limits.D1_RESULT_BYTES
+        most = self._max_bytes if self._measures is None else min(self._max_bytes, limits.D1_RESULT_BYTES)
         if self.bytes <= most:
             return
         error = LimitExceeded("the result", self.bytes, most, "bytes", _PAGINATE)
@@ -442,7 +445,6 @@ class Tracer:
         now = boottime()
         if self._script and not self._loading:
             self._charge(_STATEMENT_BYTES)
-            self._began, self._end = now, min(self._query_end, now + limits.STATEMENT_SECONDS)
         if now > self._end:
             raise self._too_long()
         return now
@@ -489,8 +491,8 @@ class Tracer:
     def _too_long(self) -> Error:
         took, allowed = boottime() - self._began, max(0.0, self._end - self._began)
         advice = (
-            "Add an index or split the work. A statement or batch can run until its request or transaction times "
-            f"out, and for at most {limits.STATEMENT_SECONDS:g} s."
+            "Add an index, split the work or set a longer timeout. "
+            "A statement can run until its query or transaction times out."
         )
         if self._loading:
             advice = "Import the data as several smaller SQL files."

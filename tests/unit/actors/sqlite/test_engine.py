@@ -16,7 +16,7 @@ from raylite.actors.sqlite.engine import Apart, Engine, Execution
 from raylite.actors.sqlite.load import LoadingEngine, opened
 from raylite.actors.sqlite.trace import Traced
 from raylite.actors.storage.wal_format import EMPTY
-from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
     ConstraintError,
     Corrupt,
@@ -32,11 +32,13 @@ from raylite.policies.query import Dialect, Mode, Query, Rows, Statement, Value
 class Database:
     """A file from the empty image, its writer, and what that handed on."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         self.path = folder / "db"
         self.path.write_bytes(EMPTY)
         self.commits: list[int] = []
-        self.writer = LoadingEngine.writer(str(self.path), lambda frames, _: self.commits.append(frames))
+        self.writer = LoadingEngine.writer(
+            str(self.path), lambda frames, _: self.commits.append(frames), config
+        )
 
     def run(self, sql: str, *params: Value) -> Execution:
         return run(self.writer, sql, *params)
@@ -62,8 +64,13 @@ def script(engine: Engine, text: str) -> Execution:
 
 
 @pytest.fixture
-def database(tmp_path: Path) -> Iterator[Database]:
-    made = Database(tmp_path)
+def config() -> Config:
+    return DEFAULT_CONFIG
+
+
+@pytest.fixture
+def database(tmp_path: Path, config: Config) -> Iterator[Database]:
+    made = Database(tmp_path, config)
     made.run("CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE)")
     made.commits.clear()
     yield made
@@ -173,10 +180,8 @@ def test_a_batch_is_one_commit_and_says_which_statements_changed_something(datab
         "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 1001) SELECT i FROM c",
     ],
 )
-def test_a_failing_batch_leaves_nothing(
-    database: Database, bad: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "RESULT_ROWS", 1000)
+@pytest.mark.parametrize("config", [Config(result_rows=1000)])
+def test_a_failing_batch_leaves_nothing(database: Database, bad: str) -> None:
     failed = batch(database.writer, "INSERT INTO t VALUES (1, 'a')", "CREATE TABLE u (a)", bad)
     assert failed.error is not None
     assert failed.results == []

@@ -14,6 +14,7 @@ from raylite.actors.sqlite.connection import viewed
 from raylite.actors.sqlite.load import Load, LoadingEngine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     ConstraintError,
     Error,
@@ -169,7 +170,7 @@ def test_a_file_that_switches_foreign_keys_off_first_may_have_rows_before_their_
 
 def test_rows_that_a_file_asks_for_are_not_kept(loading: Loading) -> None:
     numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i <= %d) SELECT i FROM n;"
-    assert loading.load(numbers % limits.RESULT_ROWS) is None
+    assert loading.load(numbers % DEFAULT_CONFIG.result_rows) is None
 
 
 def test_it_ends_in_time_and_when_it_is_told_to(loading: Loading) -> None:

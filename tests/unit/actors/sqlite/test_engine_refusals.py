@@ -17,6 +17,7 @@ import pytest
 from raylite.actors.sqlite.engine import Engine, Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
     ConstraintError,
     Corrupt,
@@ -34,11 +35,16 @@ ENDLESS = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c) SELEC
 
 
 @pytest.fixture
-def engine(tmp_path: Path) -> Iterator[Engine]:
+def config() -> Config:
+    return DEFAULT_CONFIG
+
+
+@pytest.fixture
+def engine(tmp_path: Path, config: Config) -> Iterator[Engine]:
     path = tmp_path / "db"
     path.write_bytes(EMPTY)
     commits: list[int] = []
-    made = Engine.writer(str(path), lambda frames, _: commits.append(frames))
+    made = Engine.writer(str(path), lambda frames, _: commits.append(frames), config)
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL, body BLOB, CHECK (id > 0))")
     run(made, "INSERT INTO t VALUES (1, 'a', NULL)")
     commits.clear()
@@ -219,14 +225,12 @@ def test_a_result_is_bounded_in_bytes(engine: Engine) -> None:
     sql = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 300) SELECT zeroblob(1000000) FROM c"
     refused = error(engine, sql)
     assert isinstance(refused, LimitExceeded)
-    assert (refused.limit, refused.unit) == (limits.RESULT_BYTES, "bytes")
-    assert refused.size < limits.RESULT_BYTES + 2_000_000
+    assert (refused.limit, refused.unit) == (DEFAULT_CONFIG.result_bytes, "bytes")
+    assert refused.size < DEFAULT_CONFIG.result_bytes + 2_000_000
 
 
-def test_a_write_whose_result_is_too_large_is_rolled_back(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "RESULT_BYTES", 1 << 20)
+@pytest.mark.parametrize("config", [Config(result_bytes=1 << 20)])
+def test_a_write_whose_result_is_too_large_is_rolled_back(engine: Engine) -> None:
     sql = (
         "WITH RECURSIVE c(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM c LIMIT 5) "
         "INSERT INTO t SELECT i, 'n' || i, NULL FROM c RETURNING zeroblob(250000)"
@@ -313,18 +317,16 @@ def test_a_file_that_the_disk_does_not_give_back_is_damaged(tmp_path: Path) -> N
     engine.close()
 
 
-def test_rows_that_take_more_memory_than_a_process_may_have_are_refused_before_they_are_made(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "SQLITE_HEAP_BYTES", 100 << 20)
-    apsw.hard_heap_limit(limits.SQLITE_HEAP_BYTES)
+@pytest.mark.parametrize("config", [Config(sqlite_heap_bytes=100 << 20)])
+def test_rows_larger_than_the_heap_limit_are_rejected(engine: Engine) -> None:
     try:
         wide = f"SELECT {', '.join(['zeroblob(20000000)'] * 20)}"
-        assert isinstance(error(engine, wide), LimitExceeded)
+        refused = error(engine, wide)
+        assert isinstance(refused, LimitExceeded)
+        assert refused.limit == 100 << 20
         assert run(engine, "SELECT 1").error is None
     finally:
-        monkeypatch.undo()
-        apsw.hard_heap_limit(limits.SQLITE_HEAP_BYTES)
+        apsw.hard_heap_limit(DEFAULT_CONFIG.sqlite_heap_bytes)
 
 
 @pytest.mark.parametrize(
@@ -356,10 +358,9 @@ def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_names_of_columns_count_as_what_they_take(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "RESULT_BYTES", 1 << 20)
+def test_names_of_columns_count_as_what_they_take(tmp_path: Path) -> None:
     (tmp_path / "db").write_bytes(EMPTY)
-    engine = Engine.writer(str(tmp_path / "db"), lambda _frames, _execution: None)
+    engine = Engine.writer(str(tmp_path / "db"), None, Config(result_bytes=1 << 20))
     columns = ", ".join(f"c{number:0>500}" for number in range(200))
     run(engine, f"CREATE TABLE wide ({columns})")
     many = Query("test", Mode.BATCH, (Statement("SELECT * FROM wide"),) * 30, "", 9.0)

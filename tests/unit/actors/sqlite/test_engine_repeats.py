@@ -16,7 +16,7 @@ from raylite.actors.sqlite.connection import STATEMENTS_KEPT
 from raylite.actors.sqlite.engine import Apart, Engine, Execution
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.storage.wal_format import EMPTY
-from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
 
@@ -85,11 +85,11 @@ class Forgetful(Tracer):
 class Database:
     """A writer and a reader, and how often the writer has committed."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         path = folder / "db"
         path.write_bytes(EMPTY)
         self.commits = 0
-        self.writer = Engine.writer(str(path), self._committed)
+        self.writer = Engine.writer(str(path), self._committed, config)
         self.ask(query((TABLE, ())))
         self.reader = Engine.reader(str(path))
 
@@ -174,13 +174,11 @@ def test_a_refusal_holds_for_what_is_known_to_write(tmp_path: Path) -> None:
     database.close()
 
 
-def test_its_bounds_hold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    database = Database(tmp_path)
+def test_its_bounds_hold(tmp_path: Path) -> None:
+    database = Database(tmp_path, Config(result_rows=9))
     numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT i FROM n"
     assert len(database.ask(query((numbers, (5,)))).results[0].rows) == 5
-    with monkeypatch.context() as patch:
-        patch.setattr(limits, "RESULT_ROWS", 9)
-        assert isinstance(database.ask(query((numbers, (10,)))).error, LimitExceeded)
+    assert isinstance(database.ask(query((numbers, (10,)))).error, LimitExceeded)
     counted = f"SELECT count(*) FROM ({numbers})"
     for seconds in (SECONDS, 0.05):
         execution = database.writer.execute(
