@@ -39,7 +39,8 @@ RANGES = {
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Timeouts and limits that apply to every database of a system.
 
-    Pass an instance as `settings` to `raylite.init` or `raylite.local`. The settings reference lists the ranges.
+    Pass an instance as `settings` to `raylite.init` or `raylite.local`. It sets every setting, whereas a mapping
+    leaves the omitted ones as they were. The fields are the [settings](settings.md), and are keyword-only.
 
     Raises:
         ParameterError: A value is outside its range, or `query_seconds` exceeds `max_query_seconds`.
@@ -78,14 +79,21 @@ def check_setting(name: str, value: object) -> None:
         raise ParameterError(f"{name!r} is not a setting", f"The settings are {', '.join(RANGES)}.")
     minimum, maximum = RANGES[name]
     is_time = name.endswith("_seconds")
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        # NaN fails both comparisons.
-        if (is_time or isinstance(value, int)) and minimum <= value <= maximum:
-            return
+    is_allowed_type = not isinstance(value, bool) and (is_time or isinstance(value, int))
+    if is_allowed_type and isinstance(value, int | float) and minimum <= value <= maximum:  # false for NaN
+        return
+    bounds = f"{minimum:,} to {maximum:,}"
+    if name.endswith("_bytes"):
+        bounds += f" ({_format_size(minimum)} to {_format_size(maximum)})"
     raise ParameterError(
         f"{value!r} is not a valid value for {name}",
-        f"Use {'a number' if is_time else 'an integer'} from {minimum:,} to {maximum:,}.",
+        f"Use {'a number' if is_time else 'an integer'} from {bounds}.",
     )
+
+
+def _format_size(size_bytes: int) -> str:
+    shift, unit = next(one for one in ((30, "GiB"), (20, "MiB"), (10, "KiB")) if size_bytes >> one[0])
+    return f"{size_bytes >> shift}{unit}"
 
 
 DEFAULT_CONFIG = Config()
@@ -120,6 +128,11 @@ def changed_settings(config: Config) -> dict[str, float]:
     """Return the settings that differ from their defaults."""
     values = msgspec.structs.asdict(config)
     return {name: value for name, value in values.items() if value != getattr(DEFAULT_CONFIG, name)}
+
+
+def extra_takeover_seconds(config: Config) -> float:
+    """Return how much longer than by default a new primary may wait for its predecessor's lease to expire."""
+    return config.lease_seconds - DEFAULT_CONFIG.lease_seconds
 
 
 def check_running_config(given: Mapping[str, float] | Config | None, running: Config) -> None:

@@ -40,7 +40,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
-from raylite.actors.registry.supervision import replace_if_hung
+from raylite.actors.registry.supervision import PROBE_SECONDS, replace_if_hung
 from raylite.actors.replica.replica import Replica, ReplicaConfig
 from raylite.actors.service import CalledRegistrar, Registrar, actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
@@ -159,7 +159,7 @@ async def _revive(registry: Any) -> bool:
         return decode_payload(await call(member.follower, "ask", request))
 
     suspect = nodes.Process(registry, partial(start_registry, plan))
-    return await replace_if_hung(suspect, plan.members, inspect, limits.LEASE_SECONDS)
+    return await replace_if_hung(suspect, plan.members, inspect, PROBE_SECONDS)
 
 
 class Calls:

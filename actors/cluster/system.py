@@ -32,7 +32,7 @@ from raylite.actors.service import node_directory
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
-from raylite.policies.config import checked_config
+from raylite.policies.config import checked_config, extra_takeover_seconds
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.placement import choose_followers
 from raylite.policies.quorum import Member, Members, majority
@@ -261,7 +261,7 @@ def start_system(
     plan = RegistryPlan(record, members, sites, settings)
     nodes.remember(plan)
     registry = handles.start_registry(plan)
-    _wait_until_open(registry, patience)
+    _wait_until_open(registry, patience + 2 * extra_takeover_seconds(settings.config))
     ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 

@@ -10,6 +10,7 @@ from raylite.actors.registry import schema
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     ConstraintError,
     Corrupt,
@@ -273,7 +274,8 @@ class Catalogue:
     async def _run_all(self, *statements: Statement) -> Sequence[tuple[Value, ...]]:
         """Runs these in one transaction; the rows of the last."""
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
-        answer = await self._ask(Query(self._database_id, mode, statements, "", limits.QUERY_SECONDS, True))
+        seconds = DEFAULT_CONFIG.query_seconds
+        answer = await self._ask(Query(self._database_id, mode, statements, "", seconds, True))
         if isinstance(answer, Failure):
             raise from_failure(answer)
         return answer.results[-1].rows

@@ -12,6 +12,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.log import Base
 from raylite.actors.machine import boottime
 from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.supervision import PROBE_SECONDS
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -225,7 +226,7 @@ class FollowerCalls:
         """Whether a follower there does, any answer will do; where there is none, nothing is known against the node."""
         there = [site.follower for site in self._surveyor.sites if site.node == node]
         asked = [self.ask(one, m.Inspect(self._own)) for one in there]
-        waits = (asyncio.wait_for(one, limits.LEASE_SECONDS) for one in asked)
+        waits = (asyncio.wait_for(one, PROBE_SECONDS) for one in asked)
         answers = await asyncio.gather(*waits, return_exceptions=True)
         return not there or any(not isinstance(one, BaseException) for one in answers)
 

@@ -29,6 +29,7 @@ from raylite.actors.registry.waking import Sleepers, Waking, is_idle
 from raylite.actors.service import Registrar, Surroundings
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
+from raylite.policies.config import Config, extra_takeover_seconds
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -55,6 +56,19 @@ from raylite.policies.system import (
     primary_name,
 )
 
+OPEN_SECONDS = 30.0
+"""Time that a caller waits for the catalogue to open, with the default lease."""
+
+
+def _catalogue_settings(settings: Settings) -> Settings:
+    """Return the settings of the catalogue's database, which the limits on users' queries must not restrict.
+
+    The lease must match the followers'. The heap limit is per process, which `raylite.local` shares among all actors.
+    """
+    given = settings.config
+    config = Config(lease_seconds=given.lease_seconds, sqlite_heap_bytes=given.sqlite_heap_bytes)
+    return msgspec.structs.replace(settings, config=config)
+
 
 class Registry(TokenMethods, Primary):
     """The primary of the catalogue's database, and the rules over it. Its own methods travel as Ray calls."""
@@ -69,7 +83,8 @@ class Registry(TokenMethods, Primary):
         rebuilt: Rebuilt | None = None,
     ) -> None:
         """rebuilt: see `SystemRecord`."""
-        super().__init__(config, settings, around)
+        super().__init__(config, _catalogue_settings(settings), around)
+        self._open_seconds = OPEN_SECONDS + extra_takeover_seconds(settings.config)
         self._cluster, self._is_first = cluster, rebuilt is None
         self._surveyor = Surveyor(cluster, sites, settings.virtual)
         self._catalogue = Catalogue(config.database_id, self._query)
@@ -92,6 +107,7 @@ class Registry(TokenMethods, Primary):
             followers.node_answers,
             self._databases.unchanged,
             self._enlistment.found,
+            config=settings.config,
         )
         self._waking = Waking(self._catalogue, self._databases, cluster, self._announce, self.hold)
         self._sleepers = Sleepers(
@@ -152,7 +168,7 @@ class Registry(TokenMethods, Primary):
         Without a quorum it waits for one as routers do for other databases: killed followers are soon back.
         """
         try:
-            async with asyncio.timeout(limits.QUERY_SECONDS):
+            async with asyncio.timeout(self._open_seconds):
                 await self._decided.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)

@@ -17,6 +17,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.registry.ports import Cluster, Whereabouts
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import DEFAULT_CONFIG, Config, extra_takeover_seconds
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, may_agree
 from raylite.policies.status import BLOCKED
@@ -34,6 +35,10 @@ Found = Callable[[DatabaseEntry], Awaitable[None]]
 """Tells a database's followers who the first members are; raises an `Error`."""
 Start = Callable[[str, bool], Awaitable[None]]
 
+PROBE_SECONDS = 2.0
+"""Time that a follower has to answer a probe. Its answer includes the remaining lease, so a longer lease needs no more."""
+REPLACE_LEASES = 3
+"""Number of lease lengths for which an actor that was just replaced is left alone."""
 SETTLED = ("open", "over")
 """States of a primary that is on its way to nothing else."""
 
@@ -56,7 +61,11 @@ class Supervision:
         unchanged: Unchanged,
         found: Found,
         clock: Clock = boottime,
+        config: Config = DEFAULT_CONFIG,
     ) -> None:
+        self._replace_seconds = REPLACE_LEASES * config.lease_seconds
+        # A new primary may wait out its predecessor's lease, and then the one that restarted followers assume.
+        self._start_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(config)
         self._cluster, self._config_of, self._clock = cluster, config_of, clock
         self._inspect, self._node_answers, self._unchanged = inspect, node_answers, unchanged
         self._found = found
@@ -74,7 +83,7 @@ class Supervision:
         with contextlib.suppress(Error):  # a follower that missed it can promise a primary nothing
             await self._found(entry)
         if not await lease_is_over(
-            entry.members, lambda member: self._inspect(entry.database_id, member), limits.LEASE_SECONDS
+            entry.members, lambda member: self._inspect(entry.database_id, member), PROBE_SECONDS
         ):
             return False
         config = self._config_of(entry)
@@ -94,7 +103,7 @@ class Supervision:
         )
 
     def _is_due(self, actor: str) -> bool:
-        return self._clock() - self._looked_at.get(actor, -limits.REPLACE_SECONDS) >= limits.REPLACE_SECONDS
+        return self._clock() - self._looked_at.get(actor, -self._replace_seconds) >= self._replace_seconds
 
     async def _replace(self, entry: DatabaseEntry, actor: str, start: Start) -> bool:
         """Ends the actor and starts another, unless it is starting. Two that miss it at once have that done once."""
@@ -102,7 +111,7 @@ class Supervision:
             return False
         now = self._clock()
         self._looked_at = {
-            name: at for name, at in self._looked_at.items() if now - at < limits.REPLACE_SECONDS
+            name: at for name, at in self._looked_at.items() if now - at < self._replace_seconds
         }
         self._looked_at[actor] = now
         there = await self._cluster.whereabouts(actor)
@@ -130,10 +139,10 @@ class Supervision:
                 return state == BLOCKED
         now = self._clock()
         since, seen = self._starting.get(actor, (now, now))
-        if now - seen > limits.START_SECONDS:  # that was an earlier start
+        if now - seen > self._start_seconds:  # that was an earlier start
             since = now
         self._starting[actor] = since, now
-        return now - since < limits.START_SECONDS
+        return now - since < self._start_seconds
 
     async def _state(self, actor: str) -> str | None:
         """What it says of itself, None if it says nothing."""

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TypeVar
@@ -23,6 +23,7 @@ from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
 from raylite.policies import limits
+from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, Recovery
 from raylite.policies.regions import DEFAULT, Regions, parse
@@ -68,7 +69,14 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 def up(
-    data_dir: Path | None, regions: str, cold: str, hibernate: float, retention: float, *, wan: bool
+    data_dir: Path | None,
+    regions: str,
+    cold: str,
+    hibernate: float,
+    retention: float,
+    *,
+    wan: bool,
+    overrides: Mapping[str, float] | None = None,
 ) -> dict[str, object]:
     """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
     seconds, kept = checked_hibernation(hibernate), checked_retention(retention)
@@ -76,12 +84,16 @@ def up(
     data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
-        _check_version(recorded)
+        _check_running(recorded, overrides)
         return _facts(path, recorded, started=False)
+    if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
+        checked_config(overrides, DataDirectory(path).read_config())
 
     def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> bool:
-        is_new = system.running_settings() is None  # that cluster may have been started anew
-        if is_new:
+        settings = system.running_settings()  # None if that cluster was restarted
+        if settings is not None:
+            check_running_config(overrides, settings.config)
+        else:
             system.start_system(
                 directory,
                 virtual,
@@ -90,21 +102,28 @@ def up(
                 cold=cold,
                 hibernate_seconds=seconds,
                 retention_seconds=kept,
+                overrides=overrides,
             )
-
-        return is_new
+        return settings is None
 
     _, is_new = _started(path, regions, "Starting raylite", start)
     return _facts(path, system.read_cluster_file(path), started=is_new)
 
 
-def _check_version(cluster: ClusterFile) -> None:
-    """Raise `UnsupportedVersion` if a running cluster has another version."""
+def _check_running(cluster: ClusterFile, overrides: Mapping[str, float] | None) -> None:
+    """Raise `UnsupportedVersion` if a running cluster has another version, `NotAllowed` if it has other settings."""
     try:
         system.join(cluster)
-        system.running_settings()
+        settings = system.running_settings()
     finally:
         system.leave()
+    if settings is not None:
+        check_running_config(overrides, settings.config)
+    elif overrides:
+        raise NotAllowed(
+            "changing settings while the Ray cluster is running",
+            "Run `raylite down`, then repeat the command.",
+        )
 
 
 def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:

@@ -39,6 +39,8 @@ from raylite.router.client.statements import Meta
 
 CLIENTS_PER_REGION = 2
 PAUSE_SECONDS = 0.02
+CHECK_SECONDS = 30.0
+"""Time that the primary and the replicas have to reach the same bookmark."""
 REPLICAS_SECONDS = 180.0
 HANDOFFS = "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
 WRITE = "INSERT INTO handoffs VALUES (?, ?, ?, ?)"
@@ -193,9 +195,9 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
 async def _check_copies(actors: Sequence[str]) -> list[CopyCheck]:
     """Every copy at one bookmark: nobody writes any more, so all of them get there; a copy that cannot is left out."""
     copies: list[CopyCheck] = []
-    async with asyncio.timeout(limits.QUERY_SECONDS):
+    async with asyncio.timeout(CHECK_SECONDS):
         while True:
-            checks = [handles.call(actor, "check", seconds=limits.QUERY_SECONDS) for actor in actors]
+            checks = [handles.call(actor, "check", seconds=CHECK_SECONDS) for actor in actors]
             found = await asyncio.gather(*checks, return_exceptions=True)
             copies = [one for one in found if isinstance(one, CopyCheck)]
             if len({one.bookmark for one in copies}) == 1:

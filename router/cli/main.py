@@ -11,6 +11,7 @@ import msgspec
 
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
+from raylite.policies.config import Config
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.replication import Replication
 from raylite.router.cli import cluster, output
@@ -39,6 +40,7 @@ from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
 from raylite.router.cli.resolve import resolve
 from raylite.router.cli.session import CliSession
+from raylite.router.cli.settings import parse_overrides
 from raylite.router.cli.simulate import simulate
 from raylite.router.cli.top import LOAD_COLUMNS, watch
 from raylite.router.cli.wording import counted
@@ -122,6 +124,7 @@ def main() -> None:
     examples=[
         "raylite up",
         "raylite up --regions enam,weur --wan --http 8787",
+        "raylite up --set query_seconds=120 --set sqlite_heap_bytes=2GiB",
         "# Use an existing Ray cluster",
         "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
     ]
@@ -151,6 +154,14 @@ def main() -> None:
     help="Days of history to keep for time travel and undelete.  [default: the previous setting, or 30]",
 )
 @click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help=f"Change a setting, for this and later starts. Repeat the option to change several. Times are in seconds, "
+    f"and sizes may end in KiB, MiB or GiB. The settings are {', '.join(Config.__struct_fields__)}.",
+)
+@click.option(
     "--http",
     "port",
     type=click.IntRange(1, 65535),
@@ -165,6 +176,7 @@ def up(
     cold: str,
     hibernate: float,
     retention: float,
+    assignments: tuple[str, ...],
     port: int | None,
     data_dir: Path | None,
     as_json: bool,
@@ -177,9 +189,11 @@ def up(
     The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
     Ray's dashboard URL and authentication token.
 
-    If raylite is already running, the command does not change raylite's settings. --http still starts the HTTP API.
+    If raylite is already running, the command does not change raylite's settings, and fails if --set asks for a
+    different value. --http still starts the HTTP API.
     """
-    found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan)
+    overrides = parse_overrides(assignments)
+    found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan, overrides=overrides)
     if port is not None:
         with CliSession.joined(data_dir):
             found["http"] = serve_at(Listen("127.0.0.1", port, ""))[0]

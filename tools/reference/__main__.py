@@ -7,13 +7,14 @@ import json
 import sys
 from pathlib import Path
 
-from tools.reference import cli, errors, figures, http, limits, metrics, python_api
+from tools.reference import cli, errors, figures, http, limits, metrics, python_api, settings
 
 ROOT = Path(__file__).parents[2]
 REFERENCE = {
     "python": python_api,
     "cli": cli,
     "errors": errors,
+    "settings": settings,
     "limits": limits,
     "metrics": metrics,
     "http": http,

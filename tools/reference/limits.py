@@ -10,20 +10,20 @@ from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
 The limits are constants in `policies/limits.py`. Only those described as defaults can be changed.
+Query and transaction timeouts, result sizes, SQLite's memory and the lease are [settings](settings.md).
 Requests over HTTP must also stay within [D1's own SQL limits](../guides/moving-from-d1.md)."""
 
 SECTIONS = {
     "Sizes": """DATABASE_BYTES NAME_CHARACTERS SQL_BYTES PARAMETERS VALUE_BYTES ROW_BYTES SCRIPT_BYTES BATCH_STATEMENTS
-        MANY_ROWS RESULT_ROWS RESULT_BYTES SQLITE_HEAP_BYTES""",
-    "Timeouts": """QUERY_SECONDS LONGEST_QUERY_SECONDS STATEMENT_SECONDS STUCK_SECONDS LONG_QUERY_SECONDS
-        TRANSACTION_SECONDS TRANSACTION_IDLE_SECONDS CONFIRM_SECONDS PATTERN_SECONDS""",
+        MANY_ROWS""",
+    "Timeouts": "STUCK_SECONDS LONG_QUERY_SECONDS CONFIRM_SECONDS PATTERN_SECONDS",
     "Queues, retries and routing": """WAITING_QUERIES REMEMBERED_KEYS REMEMBERED_KEY_BYTES OUTCOME_BYTES
         BOOKMARK_WAIT_SECONDS READ_ATTEMPT_SECONDS ROUTING_LAG_MS""",
     "Import and export": "TRANSFER_BYTES TRANSFERS TRANSFER_IDLE_SECONDS",
     "HTTP API": """D1_SQL_BYTES D1_VALUE_BYTES D1_RESULT_BYTES D1_REQUEST_SECONDS HTTP_BODY_BYTES HTTP_BODY_SECONDS
         HTTP_SENDING_SECONDS HTTP_REQUESTS HTTP_HELD_BYTES HTTP_STRANGERS HTTP_PAGE HTTP_PAGE_MOST HTTP_UPLOAD_BYTES
         HTTP_TRANSFERS HTTP_SPOOL_BYTES HTTP_POLL_SECONDS HTTP_FILE_SECONDS TOKENS TOKENS_SECONDS""",
-    "Cluster": """FOLLOWERS FOLLOWER_NODES LEASE_SECONDS RESTART_WAIT_SECONDS FOLLOWER_GONE_SECONDS HIBERNATE_SECONDS
+    "Cluster": """FOLLOWERS FOLLOWER_NODES RESTART_WAIT_SECONDS FOLLOWER_GONE_SECONDS HIBERNATE_SECONDS
         METRICS_SECONDS""",
     "Disks": """SEGMENT_BYTES WAL_PAUSE_BYTES WAL_SNAPSHOT_BYTES UNUSED_COPY_SECONDS DAMAGED_AGAIN_SECONDS
         QUARANTINE_BYTES QUARANTINE_FILES LOG_BYTES""",
@@ -47,12 +47,12 @@ def render() -> str:
         for name in names.split():
             docstring = module[name].docstring
             meaning = Docstring(name, docstring and docstring.value).text
-            rows.append((f"`{name}`", _with_unit(name, getattr(limits, name)), meaning))
+            rows.append((f"`{name}`", with_unit(name, getattr(limits, name)), meaning))
         blocks += [f"## {title}", table(("Name", "Value", "Meaning"), rows)]
     return page("Limits", "policies/limits.py", *blocks)
 
 
-def _with_unit(name: str, value: float) -> str:
+def with_unit(name: str, value: float) -> str:
     """Format a value in the largest unit that divides it."""
     units = UNITS.get(name.rpartition("_")[2], ((1, ""),))
     size, unit = next((one for one in units if value % one[0] == 0), units[-1])

@@ -76,6 +76,8 @@ def _is_ours(value: object) -> bool:
 def _class(heading: str, name: str, kind: type) -> Iterator[str]:
     docstring = Docstring(name, kind.__doc__)
     fields = getattr(kind, "__struct_fields__", ()) or getattr(kind, "_fields", ())
+    if kind is raylite.Config:  # its fields have their own page
+        fields = ()
     if missing := [one for one in fields if one not in docstring.described and not one.startswith("_")]:
         raise Undocumented(f"{name} does not describe {', '.join(missing)}")
     yield heading

@@ -1,0 +1,40 @@
+"""Parse the values of `raylite up --set`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from raylite.policies.config import check_setting
+from raylite.policies.errors import ParameterError
+
+_UNIT_BYTES = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_SIZE = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_UNIT_BYTES)})")
+
+
+def parse_overrides(assignments: Iterable[str]) -> dict[str, float]:
+    """Parse `NAME=VALUE` strings. The last value of a name wins. Raise `ParameterError` if one is invalid."""
+    overrides: dict[str, float] = {}
+    for assignment in assignments:
+        name, separator, text = (part.strip() for part in assignment.partition("="))
+        if not separator:
+            raise ParameterError(
+                f"--set {assignment} has no value", "Use NAME=VALUE, for example --set query_seconds=60."
+            )
+        value = _parse_number(name, text)
+        check_setting(name, text if value is None else value)
+        assert value is not None, "text is never a valid value"
+        overrides[name] = value
+    return overrides
+
+
+def _parse_number(name: str, text: str) -> float | None:
+    is_size = name.endswith("_bytes")
+    if is_size and (size := _SIZE.fullmatch(text)):
+        return int(size[1]) * _UNIT_BYTES[size[2]]
+    for kind in (int, float):
+        try:
+            return kind(text)
+        except ValueError:
+            continue
+    return None
