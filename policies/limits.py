@@ -416,9 +416,9 @@ DELETED_SECONDS = 30.0
 REPLACED_AT_ONCE = 16
 NODE_SECONDS = 20.0
 """A node that does not say within this time what is on its disk is taken for absent."""
-REGISTRY_WAIT_SECONDS = LEASE_SECONDS / 2
+REGISTRY_WAIT_SECONDS = 1.0
 """Whoever waits for the registry for this long asks whether it lives;"""
-REGISTRY_SECONDS = LEASE_SECONDS
+REGISTRY_SECONDS = 2.0
 """if it does not say so in this time, and no follower gives it a lease, it hangs or is cut off."""
 SPARE_SECONDS = 60.0
 """With fewer than five followers on live nodes for this long, new ones are started for new databases."""

@@ -36,7 +36,7 @@ Found = Callable[[DatabaseEntry], Awaitable[None]]
 Start = Callable[[str, bool], Awaitable[None]]
 
 PROBE_SECONDS = 2.0
-"""Time that a follower has to answer a probe. Its answer includes the remaining lease, so a longer lease needs no more."""
+"""Time that a follower has to answer a probe. It does not depend on the length of a lease."""
 REPLACE_LEASES = 3
 """Number of lease lengths for which an actor that was just replaced is left alone."""
 SETTLED = ("open", "over")

@@ -190,6 +190,9 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
     console.print(actors(found.actors, found.homes, console.width))
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
+    if found.settings:
+        changed = ", ".join(f"{name}={value:.15g}" for name, value in found.settings.items())
+        console.print(f"Changed settings: {changed}", highlight=False)
     console.print(fault_tolerance(found.tolerated_nodes), highlight=False)
     if found.crowded:
         console.print(

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import gateways, handles, nodes
+from raylite.actors.cluster import gateways, handles, nodes, system
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.nodes import Home
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.errors import QueryNotFound
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.replication import Replication
@@ -37,7 +38,8 @@ from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 
 class SystemStatus(msgspec.Struct, frozen=True):
     """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
-    databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`."""
+    databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
+    those that differ from their defaults."""
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -45,6 +47,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     asleep: int = 0
     homes: dict[str, Home] = {}
     crowded: bool = False
+    settings: dict[str, float] = {}
 
     @property
     def is_well(self) -> bool:
@@ -198,9 +201,10 @@ class CliSession:
     def apply_migrations(self, name: str, folder: Path) -> list[str]:
         """Applies them in order; the names of those that this call applied."""
         applied: list[str] = []
+        seconds = RANGES["max_query_seconds"].maximum  # only a backstop: a migration has its own timeout
         for one in self.pending_migrations(name, folder):
             with moving(f"Applying {one.name}") as progress:
-                if background.run(self._apply_migration(name, one, progress), limits.LONGEST_QUERY_SECONDS):
+                if background.run(self._apply_migration(name, one, progress), seconds):
                     applied.append(one.name)
         return applied
 
@@ -234,6 +238,8 @@ class CliSession:
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
         homes = await asyncio.to_thread(nodes.homes)
+        running = await asyncio.to_thread(system.running_settings)
+        changed = changed_settings(running.config) if running else {}
         return SystemStatus(
-            statuses, missing, overview.tolerated_nodes, overview.asleep, homes, overview.crowded
+            statuses, missing, overview.tolerated_nodes, overview.asleep, homes, overview.crowded, changed
         )

@@ -113,8 +113,8 @@ class Connection:
 
     A connection is a raylite session, so reads outside a transaction run on the nearest replica. As in `sqlite3`, a
     transaction starts by default at the first `INSERT`, `UPDATE`, `DELETE` or `REPLACE`, and lasts until `commit` or
-    `rollback`. Other writes to the database wait during that time. raylite rolls back a transaction after 60 seconds
-    in total or after 10 idle seconds.
+    `rollback`. Other writes to the database wait during that time. By default, raylite rolls back a transaction after
+    60 seconds in total or after 10 idle seconds.
 
     As a context manager, the connection commits at the end of the block, or rolls back after an exception. The block
     does not close the connection. The exception classes of PEP 249 are also available as attributes.
@@ -148,12 +148,12 @@ class Connection:
     def __init__(
         self,
         session: Session,
-        timeout: float = limits.QUERY_SECONDS,
+        timeout: float | None = None,
         seen: Seen | None = None,
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     ) -> None:
-        self.timeout, self.total_changes = max(timeout, _LEAST_SECONDS), 0
+        self.timeout, self.total_changes = max(_timeout_of(session, timeout), _LEAST_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._seen = session, seen or Seen()
         self._sure = 0
@@ -688,13 +688,17 @@ def _nothing(name: str = "", value: Value = None) -> Rows:
     return Rows((name,) if name else (), rows, StatementMeta(0.0, 0, 0, False, 0, 0, 0))
 
 
+def _timeout_of(session: Session, timeout: float | None) -> float:
+    return session._seconds if timeout is None else timeout  # pyright: ignore[reportPrivateUsage]
+
+
 def connect(
     name: str | Database,
     *,
     region: str | None = None,
     create: bool = False,
     consistency: str = FIRST_UNCONSTRAINED,
-    timeout: float = limits.QUERY_SECONDS,
+    timeout: float | None = None,
     seen: Seen | None = None,
     isolation_level: str | None = "",
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
@@ -710,7 +714,8 @@ def connect(
         create: Whether to create the database if it does not exist.
         consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
             `Database.with_session`.
-        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1.
+        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
+            `query_seconds` setting.
         seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
         isolation_level: The initial value of `Connection.isolation_level`.
         autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
@@ -733,6 +738,7 @@ def connect(
     """
     with errors.translating():
         database = api.connect(name, create=create, region=region) if isinstance(name, str) else name
-        made = factory(database.with_session(consistency), timeout, seen, isolation_level, autocommit)
+        session = database.with_session(consistency)
+        made = factory(session, _timeout_of(session, timeout), seen, isolation_level, autocommit)
     made.is_current = consistency == FIRST_PRIMARY
     return made

@@ -13,23 +13,25 @@ from tests.unit.cluster_world import FakeCluster
 from raylite.actors.core import messages as m
 from raylite.actors.registry.followers import Surveyor
 from raylite.actors.registry.ports import Whereabouts
-from raylite.actors.registry.supervision import Supervision
+from raylite.actors.registry.supervision import REPLACE_LEASES, Supervision
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import Node, PrimaryConfig, Site
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
+REPLACE_SECONDS = REPLACE_LEASES * DEFAULT_CONFIG.lease_seconds
 KILLED = ("kill", "primary:shop")
 
 
 class World:
     """A supervised cluster whose followers all say the same about their lease."""
 
-    def __init__(self, *, leased: bool = False) -> None:
+    def __init__(self, *, leased: bool = False, config: Config = DEFAULT_CONFIG) -> None:
         self.cluster, self.now, self.leased = FakeCluster(), 0.0, leased
         self.node_answers, self.is_deleted, self.is_asleep = True, False, False
         self.founded: list[str] = []
@@ -41,6 +43,7 @@ class World:
             self._unchanged,
             self._found,
             lambda: self.now,
+            config,
         )
 
     def _config(self, entry: DatabaseEntry) -> PrimaryConfig:
@@ -99,7 +102,7 @@ def test_many_that_miss_it_at_once_have_it_replaced_once() -> None:
 def test_one_that_was_just_replaced_is_given_time() -> None:
     world = World()
     world.miss()
-    world.now += limits.REPLACE_SECONDS - 0.1
+    world.now += REPLACE_SECONDS - 0.1
     assert world.miss() == [False]
 
 
@@ -114,9 +117,20 @@ def test_where_nothing_on_the_node_answers_any_other_node_will_do() -> None:
 def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts) -> None:
     world = World()
     world.cluster.there = there
-    for _ in range(int(limits.START_SECONDS / limits.REPLACE_SECONDS)):
+    for _ in range(int(limits.START_SECONDS / REPLACE_SECONDS)):
         assert world.miss() == [False]
-        world.now += limits.REPLACE_SECONDS
+        world.now += REPLACE_SECONDS
+    assert world.miss() == [True]
+
+
+def test_longer_lease_gives_a_takeover_more_time() -> None:
+    world = World(config=Config(lease_seconds=30))
+    world.cluster.state = "taking over"
+    assert world.miss() == [False]
+    world.now += REPLACE_LEASES * 30
+    assert world.now > limits.START_SECONDS
+    assert world.miss() == [False]
+    world.now += REPLACE_LEASES * 30
     assert world.miss() == [True]
 
 

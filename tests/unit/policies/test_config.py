@@ -1,0 +1,87 @@
+"""Validation of the settings."""
+
+from __future__ import annotations
+
+import pickle
+
+import msgspec
+import pytest
+
+from raylite.policies import limits
+from raylite.policies.config import (
+    DEFAULT_CONFIG,
+    RANGES,
+    Config,
+    changed_settings,
+    check_running_config,
+    check_setting,
+    checked_config,
+)
+from raylite.policies.errors import NotAllowed, ParameterError
+
+
+def test_every_setting_has_a_range() -> None:
+    assert tuple(RANGES) == Config.__struct_fields__
+
+
+@pytest.mark.parametrize("name", RANGES)
+def test_range_is_inclusive(name: str) -> None:
+    minimum, maximum = RANGES[name]
+    check_setting(name, minimum)
+    check_setting(name, maximum)
+    for value in (minimum - 1, maximum + 1):
+        with pytest.raises(ParameterError, match=f"{name}.* from {minimum:,} to {maximum:,}"):
+            checked_config({name: value})
+
+
+@pytest.mark.parametrize("name", RANGES)
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), "10", None, True])
+def test_value_must_be_a_finite_number(name, value) -> None:
+    with pytest.raises(ParameterError, match=name):
+        Config(**{name: value})
+
+
+def test_count_must_be_an_integer() -> None:
+    with pytest.raises(ParameterError, match="an integer"):
+        checked_config({"result_rows": 10.5})
+
+
+def test_unknown_name_lists_the_settings() -> None:
+    with pytest.raises(ParameterError, match=r"'lease' is not a setting.*lease_seconds"):
+        checked_config({"lease": 5})
+
+
+def test_default_timeout_must_not_exceed_the_maximum() -> None:
+    with pytest.raises(ParameterError, match="exceeds max_query_seconds"):
+        checked_config({"max_query_seconds": 10})
+    assert checked_config({"max_query_seconds": 10, "query_seconds": 10}).query_seconds == 10
+
+
+def test_mapping_keeps_other_settings_and_config_replaces_them() -> None:
+    base = Config(result_rows=10)
+    assert checked_config(None, base) == base
+    assert changed_settings(checked_config({"lease_seconds": 5}, base)) == {
+        "result_rows": 10,
+        "lease_seconds": 5,
+    }
+    assert checked_config(Config(), base) == DEFAULT_CONFIG
+
+
+def test_config_survives_encoding() -> None:
+    config = Config(lease_seconds=5, result_bytes=1 << 20)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(config), type=Config) == config
+    assert pickle.loads(pickle.dumps(config)) == config
+
+
+def test_running_system_accepts_only_its_own_values() -> None:
+    running = Config(lease_seconds=5)
+    check_running_config(None, running)
+    check_running_config({"lease_seconds": 5.0}, running)
+    with pytest.raises(NotAllowed, match="lease_seconds from 5 to 2"):
+        check_running_config({"lease_seconds": 2}, running)
+
+
+def test_ranges_fit_the_fixed_limits() -> None:
+    assert RANGES["result_bytes"].maximum + limits.SQL_BYTES < limits.FRAME_BYTES
+    assert RANGES["lease_seconds"].minimum > 4 * limits.HEARTBEAT_SECONDS
+    assert RANGES["lease_seconds"].maximum < limits.START_SECONDS

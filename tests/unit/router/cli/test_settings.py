@@ -1,0 +1,92 @@
+"""`raylite up --set`, and the settings that a data directory stores."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from raylite.actors.cluster import system
+from raylite.actors.cluster.founding import DataDirectory
+from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.errors import Corrupt, ParameterError
+from raylite.router.cli import cluster
+from raylite.router.cli.main import main
+from raylite.router.cli.settings import parse_overrides
+
+
+@pytest.fixture
+def up(tmp_path, monkeypatch):
+    """Return a function that runs `raylite up`. It fails a test that would start Ray."""
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr(cluster, "start_head", lambda _: pytest.fail("Ray was started"))
+    return lambda *options: CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
+
+
+def test_values_are_parsed():
+    given = ["sqlite_heap_bytes=1GiB", "result_bytes=2048", "lease_seconds=9", "lease_seconds=2.5"]
+    assert parse_overrides(given) == {
+        "sqlite_heap_bytes": 1 << 30,
+        "result_bytes": 2048,
+        "lease_seconds": 2.5,
+    }
+
+
+@pytest.mark.parametrize(
+    "assignment",
+    [
+        "query_seconds",
+        "query_seconds=",
+        "query_seconds=nan",
+        "result_rows=1KiB",
+        "result_bytes=1GiB",
+        "rows=1",
+    ],
+)
+def test_invalid_assignment_names_the_setting(assignment):
+    with pytest.raises(ParameterError, match=assignment.partition("=")[0]):
+        parse_overrides([assignment])
+
+
+@pytest.mark.parametrize("assignment", ["lease_seconds=1", "query_seconds=7200"])
+def test_invalid_setting_fails_before_ray_starts(up, assignment):
+    result = up("--set", assignment)
+    assert result.exit_code != 0
+    assert assignment.partition("=")[0] in result.output
+
+
+def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
+    started = {}
+    monkeypatch.setattr(system, "running_settings", lambda: None)
+    monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
+    monkeypatch.setattr(cluster, "_started", lambda path, _, __, start: ("", start(path, (), None)))
+    system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
+    assert up("--set", "result_rows=10", "--set", "result_bytes=1MiB").exit_code == 0
+    assert started["overrides"] == {"result_rows": 10, "result_bytes": 1 << 20}
+
+
+def test_running_system_refuses_a_different_value(up, monkeypatch):
+    monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
+    monkeypatch.setattr(system, "join", lambda _: None)
+    monkeypatch.setattr(system, "leave", lambda: None)
+    monkeypatch.setattr(system, "running_settings", lambda: SimpleNamespace(config=Config(result_rows=10)))
+    assert up().exit_code == up("--set", "result_rows=10").exit_code == 0
+    result = up("--set", "result_rows=20")
+    assert result.exit_code != 0
+    assert "result_rows from 10 to 20" in result.output
+
+
+def test_settings_apply_to_later_starts(tmp_path):
+    assert DataDirectory(tmp_path).update_config(None) == DEFAULT_CONFIG
+    assert not (tmp_path / "settings.json").exists()
+    DataDirectory(tmp_path).update_config({"result_rows": 10, "lease_seconds": 5})
+    assert DataDirectory(tmp_path).update_config({"lease_seconds": 2}) == Config(result_rows=10)
+    assert (tmp_path / "settings.json").read_text() == '{"result_rows":10}'
+
+
+@pytest.mark.parametrize("text", ['{"lease_seconds": 0}', '{"unknown": 1}', "[]", "{"])
+def test_invalid_stored_settings_are_reported(tmp_path, text):
+    (tmp_path / "settings.json").write_text(text)
+    with pytest.raises(Corrupt, match=r"settings\.json"):
+        DataDirectory(tmp_path).read_config()
