@@ -56,7 +56,7 @@ async def hosted(
         made.add_api_route("/health", _health, include_in_schema=False)
 
         async def ready() -> Response:
-            return JSONResponse({"ready": runtime.follows}, 200 if runtime.follows else 503)
+            return JSONResponse({"ready": runtime.routing.follows}, 200 if runtime.routing.follows else 503)
 
         async def metrics(request: Request) -> Response:
             if await authorize(authorizer, bearer(request), May.READ, "") is None:

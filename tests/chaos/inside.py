@@ -21,7 +21,7 @@ from raylite.actors import machine, service
 from raylite.actors.follower import journal
 from raylite.actors.stream import server
 from raylite.actors.stream.hello import Identity
-from raylite.router.client import caller
+from raylite.router.client import connections
 
 HOOK = {"__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR": "tests.chaos.inside.install"}
 """Ray's own variable: what each worker calls when it starts."""
@@ -51,9 +51,9 @@ def install() -> None:
 def install_in_driver(folder: Path, undo: ExitStack) -> None:
     """In the process of the clients: streams only; `undo` gives it back what it had."""
     world = World(folder, DRIVER)
-    undo.callback(_put, caller, connect=server.connect)
+    undo.callback(_put, connections, connect=server.connect)
     undo.callback(_put, server, Connection=server.Connection)
-    _put(caller, connect=dialling(world))
+    _put(connections, connect=dialling(world))
     _put(server, Connection=wrong_connection(world))
 
 

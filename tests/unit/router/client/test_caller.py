@@ -13,8 +13,9 @@ from raylite.policies.errors import Error, NoReply, NotAllowed, Overloaded, Unre
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import caller
-from raylite.router.client.caller import MEASURING, Caller, watch
+from raylite.router.client import connections, latency, local_replicas
+from raylite.router.client.latency import MEASURING, watch
+from raylite.router.client.local_replicas import LocalReplicas
 from raylite.router.client.runtime import Runtime
 from raylite.router.query.errand import Route
 
@@ -42,7 +43,7 @@ class FakeConnection:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller, "MEASURING", Backoff(0.0001, 0.001))
+    monkeypatch.setattr(latency, "MEASURING", Backoff(0.0001, 0.001))
 
 
 def test_the_shortest_of_late_counts_and_not_the_one_that_was_measured_first() -> None:
@@ -92,10 +93,10 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
         runtime = Runtime(Settings("system", "", b"", Regions()), around=Around())  # type: ignore[arg-type]
         asked = Query("shop", Mode.RUN, (Statement("INSERT INTO t VALUES (1)"),), "", 1.0)
         with pytest.raises(Unreachable, match="Nothing was applied"):
-            await Caller(runtime, "enam").ask("primary:shop", asked, 1.0)
+            await runtime.caller("enam").ask("primary:shop", asked, 1.0)
         assert not silent.is_open
 
-    monkeypatch.setattr(caller, "connect", connect)
+    monkeypatch.setattr(connections, "connect", connect)
     asyncio.run(case())
 
 
@@ -108,10 +109,10 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
         def __init__(self, database_id: str) -> None:
             self.database_id = database_id
 
-    def find(_self: Caller, database_id: str, _actor: str) -> Living:
+    def find(_self: LocalReplicas, database_id: str, _actor: str) -> Living:
         return Living(database_id)
 
-    monkeypatch.setattr(Caller, "_find_near", find)
+    monkeypatch.setattr(LocalReplicas, "_find", find)
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
@@ -134,9 +135,9 @@ def test_now_and_then_a_database_that_is_read_near_is_asked_so_that_it_does_not_
     def find(*_: object) -> Living:
         return Living()
 
-    monkeypatch.setattr(Caller, "_find_near", find)
+    monkeypatch.setattr(LocalReplicas, "_find", find)
     now = [100.0]
-    monkeypatch.setattr(caller, "boottime", lambda: now[0])
+    monkeypatch.setattr(local_replicas, "boottime", lambda: now[0])
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions(), hibernate_seconds=40.0))

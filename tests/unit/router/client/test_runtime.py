@@ -61,8 +61,8 @@ def test_what_was_woken_is_reached_though_the_routing_actor_does_not_know_of_it_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def case(cluster: Cluster, runtime: Runtime) -> None:
-        assert await runtime.entry("shop") == ROUTE
-        assert await runtime.entry("shop") == ROUTE
+        assert await runtime.routing.entry("shop") == ROUTE
+        assert await runtime.routing.entry("shop") == ROUTE
         assert cluster.wakes == 1
 
     run(monkeypatch, case)
@@ -72,11 +72,11 @@ def test_what_is_used_is_followed_from_then_on_and_of_very_many_all(monkeypatch:
     async def case(cluster: Cluster, runtime: Runtime) -> None:
         await asyncio.sleep(0.01)
         assert cluster.watched[-1] == frozenset()
-        await runtime.entry("shop")
+        await runtime.routing.entry("shop")
         await asyncio.sleep(0.01)
         assert cluster.watched[-1] == {"shop"}
         monkeypatch.setattr(limits, "WATCHED_DATABASES", 0)
-        await runtime.refresh(0)
+        await runtime.routing.refresh(0)
         assert cluster.watched[-1] is None
 
     run(monkeypatch, case)
@@ -86,13 +86,13 @@ def test_the_table_of_a_later_routing_actor_is_taken_though_its_version_is_lower
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def case(cluster: Cluster, runtime: Runtime) -> None:
-        await runtime.refresh(0)
+        await runtime.routing.refresh(0)
         cluster.version, cluster.told = 4, True
-        await runtime.refresh(0)
-        assert runtime.known("shop") is None, "an older one of the same process"
+        await runtime.routing.refresh(0)
+        assert runtime.routing.known("shop") is None, "an older one of the same process"
         cluster.source = "second process"
-        await runtime.refresh(0)
-        assert runtime.known("shop") == ROUTE
+        await runtime.routing.refresh(0)
+        assert runtime.routing.known("shop") == ROUTE
 
     run(monkeypatch, case)
 
@@ -101,7 +101,7 @@ def test_what_the_registry_does_not_know_is_missing(monkeypatch: pytest.MonkeyPa
     async def case(cluster: Cluster, runtime: Runtime) -> None:
         cluster.exists = False
         with pytest.raises(DatabaseNotFound):
-            await runtime.entry("shop")
+            await runtime.routing.entry("shop")
 
     run(monkeypatch, case)
 
@@ -112,8 +112,8 @@ def test_a_policy_that_this_process_cannot_use_is_told_of_and_the_table_is_follo
     async def case(cluster: Cluster, runtime: Runtime) -> None:
         cluster.told, cluster.policy = True, b"no pickle"
         with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
-            assert await runtime.entry("shop") == ROUTE
-        assert isinstance(runtime.policy, Nearest)
+            assert await runtime.routing.entry("shop") == ROUTE
+        assert isinstance(runtime.routing.policy, Nearest)
 
     run(monkeypatch, case)
 
