@@ -1,26 +1,23 @@
-"""What is remembered of a log: which places it has (docs/internals/protocol.md), and what came of writes."""
+"""Checks whether a bookmark belongs to a log's history (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
-from itertools import pairwise
-from typing import Final
+from collections.abc import Iterable
 
-import msgspec
-
-from raylite.actors.core.log import note_epoch
-from raylite.policies import limits
+from raylite.actors.core.log_index import note_epoch
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt
+from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_PLACES
 
 
 class History:
-    """The newest places of one log, and the table of its epochs for those before.
+    """The digests of a log's recent entries, and a table of epochs that covers the older ones.
 
-    epochs: (epoch, sequence of its first entry), ascending. `end` is the newest entry known.
+    Attributes:
+        end: The newest known entry.
+        epochs: Pairs of an epoch and the sequence number of its first entry, in ascending order.
     """
 
     def __init__(self, end: Bookmark, epochs: Iterable[tuple[int, int]] = ()) -> None:
@@ -104,117 +101,7 @@ class History:
         return self._epochs[index - 1][0] if index else None
 
 
-KEY_BYTES: Final = 16
-
-
-def encode_notes(notes: Sequence[bytes]) -> bytes:
-    """The notes of one entry as it carries them; empty if there is none."""
-    return msgspec.msgpack.encode(notes) if notes else b""
-
-
-class _Stored(msgspec.Struct, frozen=True, array_like=True):
-    floor: int
-    notes: list[tuple[int, bytes]]
-
-
-class Keys:
-    """The notes of the newest writes that have a key: the key, and behind it what came of the write.
-
-    floor: a sequence; of entries up to there notes may be forgotten, of all later ones none is.
-    """
-
-    def __init__(
-        self,
-        floor: int = 0,
-        *,
-        most: int = limits.REMEMBERED_KEYS,
-        most_bytes: int = limits.REMEMBERED_KEY_BYTES,
-    ) -> None:
-        self.floor = floor
-        self._most, self._most_bytes = most, most_bytes
-        self._notes: dict[bytes, tuple[int, bytes]] = {}
-        self._bytes = 0
-
-    def add(self, sequence: int, notes: bytes) -> None:
-        """Takes the notes that the next entry carries; raises `Corrupt` if they are none."""
-        if not notes:
-            return
-        try:
-            found = msgspec.msgpack.decode(notes, type=list[bytes])
-        except (ValueError, RecursionError) as error:
-            raise Corrupt(
-                "the idempotency keys of a log entry", f"sequence number {sequence}", str(error)
-            ) from error
-        self.remember(sequence, found)
-
-    def remember(self, sequence: int, notes: Sequence[bytes]) -> None:
-        """Takes the notes of one entry; raises as `add`."""
-        for note in notes:
-            if len(note) < KEY_BYTES:
-                raise Corrupt(
-                    "the idempotency keys of a log entry",
-                    f"sequence number {sequence}",
-                    f"a key's record is truncated to {len(note)} bytes",
-                )
-            _, before = self._notes.pop(note[:KEY_BYTES], (0, b""))
-            self._notes[note[:KEY_BYTES]] = sequence, note
-            self._bytes += len(note) - len(before)
-            while len(self._notes) > self._most or self._bytes > self._most_bytes:
-                key = next(iter(self._notes))
-                self.floor, oldest = self._notes.pop(key)
-                self._bytes -= len(oldest)
-
-    def outcome(self, key: bytes) -> bytes | None:
-        """What came of the write with this key; None if no entry that is remembered has it."""
-        found = self._notes.get(key)
-        return found[1][KEY_BYTES:] if found else None
-
-    def may_have_forgotten(self, since: int) -> bool:
-        """Whether a note of an entry behind this sequence may be gone."""
-        return since < self.floor
-
-    def copy(self) -> Keys:
-        """The same, which goes its own way from here."""
-        other = type(self)(self.floor, most=self._most, most_bytes=self._most_bytes)
-        other._notes, other._bytes = dict(self._notes), self._bytes
-        return other
-
-    def encode(self) -> bytes:
-        """The bytes from which `decode` makes the same."""
-        return msgspec.msgpack.encode(_Stored(self.floor, list(self._notes.values())))
-
-    @classmethod
-    def decode(cls, encoded: bytes, sequence: int) -> Keys:
-        """The keys at the entry of that sequence; raises `Corrupt`. Without bytes nothing is remembered of it."""
-        if not encoded:
-            return cls(sequence)
-        try:
-            stored = msgspec.msgpack.decode(encoded, type=_Stored)
-        except (ValueError, RecursionError) as error:
-            raise Corrupt(
-                "the stored idempotency keys",
-                f"sequence number {sequence}",
-                f"the data cannot be decoded: {error}",
-            ) from error
-        _check(stored, sequence)
-        keys = cls(stored.floor)
-        for at, note in stored.notes:
-            keys.remember(at, (note,))
-        return keys
-
-
-def _check(stored: _Stored, sequence: int) -> None:
-    """Raises `Corrupt` unless these can be the notes of entries behind the floor up to that one, in order."""
-    sequences = [stored.floor, *(at for at, _ in stored.notes)]
-    ascending = all(before <= after for before, after in pairwise(sequences))
-    if not ascending or stored.floor < 0 or sequences[-1] > sequence:
-        raise Corrupt(
-            "the stored idempotency keys", f"sequence number {sequence}", "the records are not in order"
-        )
-    keys = {note[:KEY_BYTES] for _, note in stored.notes if len(note) >= KEY_BYTES}
-    if len(keys) < len(stored.notes):
-        raise Corrupt(
-            "the stored idempotency keys",
-            f"sequence number {sequence}",
-            "a record has a missing or duplicate key",
-        )
+# Re-exports for importers that have not moved yet.
+from raylite.actors.core.idempotency import KEY_BYTES as KEY_BYTES  # noqa: E402, PLC0414
+from raylite.actors.core.idempotency import Keys as Keys  # noqa: E402, PLC0414
+from raylite.actors.core.idempotency import encode_notes as encode_notes  # noqa: E402, PLC0414

@@ -14,24 +14,13 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.peers import (
-    DEFAULT_BOUNDS,
-    Bounds,
-    CatchingUp,
-    Confirmation,
-    Fetch,
-    Forward,
-    Peer,
-    Rebase,
-    Ship,
-    Shipping,
-    State,
-    Voters,
-    Window,
-    peer_of,
-)
+from raylite.actors.core.catch_up import CatchingUp, Fetch, Forward, Rebase
 from raylite.actors.core.piece import Piece
+from raylite.actors.core.progress import Peer, State, peer_of
+from raylite.actors.core.quorum import Confirmation, Voters
+from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds, Ship, Shipping
 from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import CLOCK_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum

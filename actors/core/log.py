@@ -1,254 +1,32 @@
-"""The log of one database as a follower holds it: an index without bytes, and what arrives from leaders against it.
-
-Each `Store...` is one record in a follower's journal, written in the order of the follower's effects
-(docs/internals/formats.md).
-"""
+"""A follower's log of one database: append, truncate, commit and compact."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core.piece import Kind, Piece
-from raylite.policies import limits
+from raylite.actors.core import messages as m
+from raylite.actors.core.log_effects import (
+    Store,
+    StoreBase,
+    StoreConfirmed,
+    StoreCut,
+    StoreFounded,
+    StorePiece,
+)
+from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
-if TYPE_CHECKING:
-    from raylite.actors.core import messages as m
-
-
-def note_epoch(epochs: list[tuple[int, int]], place: Bookmark) -> None:
-    """Has a table of epochs tell that this entry is the first of another one. The oldest of many go."""
-    epochs.append((place.epoch, place.sequence))
-    del epochs[: -limits.REMEMBERED_EPOCHS]
-
-
-class Location(msgspec.Struct, frozen=True, gc=False):
-    """Where a follower's journal has a record: segment number, offset and size in bytes."""
-
-    segment: int
-    offset: int
-    size: int
-
-
-class LogIndex:
-    """The pieces behind `base`, each following the one before it.
-
-    Only the last entry may be incomplete (more of its pieces are on their way); `tail` never is. members, epochs,
-    base_us: what the log up to the base says, see `Base`; locations: where each piece is, from whoever has stored it.
-    """
-
-    def __init__(
-        self,
-        base: Bookmark,
-        members: Members | None,
-        pieces: Iterable[Piece] = (),
-        *,
-        epochs: Iterable[tuple[int, int]] = (),
-        base_us: int = 0,
-    ) -> None:
-        self.base, self._base_us = base, base_us
-        self.pieces: list[Piece] = []
-        self.locations: list[Location] = []
-        self._whole = self._trimmed = 0
-        self._next: dict[bytes, int] = {base.digest: 0}
-        self._members: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
-        self.epochs: list[tuple[int, int]] = list(epochs)
-        for piece in pieces:
-            self.append(piece)
-
-    @classmethod
-    def behind(cls, base: Base, pieces: Iterable[Piece] = ()) -> LogIndex:
-        """The log that follows `base`."""
-        return cls(base.place, base.members, pieces, epochs=base.epochs, base_us=base.time_us)
-
-    @property
-    def tail(self) -> Bookmark:
-        """The place of the last whole entry, `base` if there is none."""
-        return self.place(self._whole)
-
-    @property
-    def tail_us(self) -> int:
-        """The time in the last whole entry, 0 if there is none."""
-        return self._time_us(self._whole)
-
-    @property
-    def members(self) -> Members | None:
-        """The newest members in the log, confirmed or not; those of the base if it has none."""
-        return self._members[-1][1] if self._members else None
-
-    def found(self, members: Members) -> None:
-        """Name the members that the log began with; the pieces that came before this was known stay."""
-        self._members.insert(0, (-1, members))
-
-    def place(self, count: int) -> Bookmark:
-        """The place where the first `count` pieces end."""
-        return self.pieces[count - 1].place if count else self.base
-
-    def find(self, place: Bookmark) -> int | None:
-        """How many pieces lead up to `place`, None if it is not in this log."""
-        end = self._next.get(place.digest)
-        return None if end is None else end - self._trimmed
-
-    def whole(self, count: int) -> int:
-        """The count of pieces up to the last whole entry within the first `count`."""
-        while count and not self.pieces[count - 1].last:
-            count -= 1
-        return count
-
-    def base_at(self, count: int) -> Base | None:
-        """What the first `count` pieces say, which end with a whole entry; None if the log has no members yet."""
-        place = self.place(count)
-        members = next((one for end, one in reversed(self._members) if end < count), None)
-        if members is None:
-            return None
-        epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= place.sequence)
-        return Base(place, members, epochs, self._time_us(count))
-
-    @property
-    def first_base(self) -> Base | None:
-        """`base` with its members; of a log that was never told whom it began with the first that it names."""
-        return self.base_at(0) or (Base(self.base, self._members[0][1]) if self._members else None)
-
-    def _time_us(self, count: int) -> int:
-        return self.pieces[count - 1].time_us if count else self._base_us
-
-    def append(self, piece: Piece) -> None:
-        """Put `piece` at the end; raises `Corrupt` if it cannot stand there."""
-        place, last = piece.place, self.pieces[-1] if self.pieces else None
-        end = last.place if last else self.base
-        if last is None or last.last:  # it is the first of the next entry
-            fits = piece.number == 0 and place.sequence == end.sequence + 1 and place.epoch >= end.epoch
-        else:  # it is the next of an entry that is not complete
-            same_entry = place.sequence == end.sequence and place.epoch == end.epoch
-            fits = same_entry and piece.number == last.number + 1
-        if not fits or (piece.kind is Kind.MEMBERS) != (piece.members is not None):
-            raise Corrupt(
-                "the database's log",
-                f"entry {place}",
-                f"part {piece.number} of this entry arrived out of order",
-            )
-        self.pieces.append(piece)
-        count = len(self.pieces)
-        self._next[place.digest] = count + self._trimmed
-        if piece.last:
-            self._whole = count
-            if piece.members is not None:
-                self._members.append((count - 1, piece.members))
-        if not self.epochs or self.epochs[-1][0] != place.epoch:
-            note_epoch(self.epochs, place)
-
-    def trim(self, count: int, base: Base) -> None:
-        """Begin behind the first `count` pieces, which is `base`."""
-        for place in (self.base, *(piece.place for piece in self.pieces[: count - 1])):
-            del self._next[place.digest]
-        del self.pieces[:count], self.locations[:count]
-        self._trimmed += count
-        self._whole -= count
-        self.base, self._base_us = base.place, base.time_us
-        later = [(at - count, members) for at, members in self._members if at >= count]
-        self._members = [(-1, base.members), *later]
-
-    def cut(self, count: int) -> None:
-        """Keep the first `count` pieces only."""
-        for piece in self.pieces[count:]:
-            del self._next[piece.place.digest]
-        del self.pieces[count:], self.locations[count:]
-        self._whole = self.whole(count)
-        while self._members and self._members[-1][0] >= count:
-            self._members.pop()
-        end = self.place(count)
-        while self.epochs and self.epochs[-1][1] > end.sequence:
-            self.epochs.pop()
-
-
-class Base(msgspec.Struct, frozen=True, array_like=True):
-    """A confirmed entry that a log follows, and what the log up to there says.
-
-    members: the newest in it; epochs: (epoch, sequence of its first entry), ascending; time_us: in that entry.
-    """
-
-    place: Bookmark
-    members: Members
-    epochs: tuple[tuple[int, int], ...] = ()
-    time_us: int = 0
-
-    def after(self, pieces: Sequence[Piece]) -> Base:
-        """What the log says behind these pieces, which follow this, up to the end of an entry."""
-        members = next((piece.members for piece in reversed(pieces) if piece.members), self.members)
-        epochs = list(self.epochs)
-        for piece in pieces:
-            if not epochs or epochs[-1][0] != piece.place.epoch:
-                note_epoch(epochs, piece.place)
-        return Base(pieces[-1].place, members, tuple(epochs), pieces[-1].time_us)
-
-
-class StorePiece(msgspec.Struct, frozen=True):
-    """Write a piece behind all that is stored."""
-
-    piece: Piece
-    encoded: bytes
-
-
-class StorePromise(msgspec.Struct, frozen=True):
-    """Write that no lower epoch is accepted any more."""
-
-    epoch: int
-
-
-class StoreCut(msgspec.Struct, frozen=True):
-    """Write that the log now ends at `place`."""
-
-    place: Bookmark
-
-
-class StoreConfirmed(msgspec.Struct, frozen=True):
-    """Write the confirmed mark; it needs no sync of its own, a lower one is as true."""
-
-    confirmed: Bookmark
-
-
-class StoreFounded(msgspec.Struct, frozen=True):
-    """Write the members that the log begins with."""
-
-    members: Members
-
-
-class StoreBase(msgspec.Struct, frozen=True):
-    """Write that the log begins behind `base`: what follows that entry stays if the log holds it, else nothing does."""
-
-    base: Base
-
-
-class StoreGaveUp(msgspec.Struct, frozen=True):
-    """Write that this database was found damaged and is held here no more."""
-
-
-class StoreDropped(msgspec.Struct, frozen=True):
-    """Write that this database is deleted: nothing is held of it, and it can never be joined again."""
-
-
-Store = (
-    StorePiece
-    | StorePromise
-    | StoreCut
-    | StoreConfirmed
-    | StoreFounded
-    | StoreBase
-    | StoreGaveUp
-    | StoreDropped
-)
-
 
 class Part(msgspec.Struct, frozen=True):
-    """A part of a log whose pieces only the disk knows: they lie in the journal's segments from `first` to `last`.
+    """A committed range of the log that is no longer indexed in memory.
 
-    start: what they follow; end: the last one's place, which is confirmed.
+    Its pieces follow `start`, end at `end`, and are stored in the journal segments `first` to `last`.
     """
 
     start: Base
@@ -258,11 +36,15 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class HeldLog:
-    """The pieces that a follower holds of one database, and up to where it knows them to be confirmed.
+    """A follower's log of one database, and its commit position.
 
-    index: its newest part; older: the parts before that. joined_in, begins_in: the segments of the follower's journal
-    which say that it joined the database, and where the log begins.
-    Invariants: `confirmed` lies within the index and never falls; nothing at or below it is cut away.
+    Attributes:
+        index: The newest part of the log.
+        older: The parts before the index.
+        confirmed: The commit position. It lies within the index and never decreases. Entries up to it are never
+            truncated.
+        joined_in: The journal segment that records the follower's join.
+        begins_in: The journal segment that records the log's base.
     """
 
     def __init__(self, index: LogIndex, confirmed: Bookmark | None = None, *, joined_in: int = 0) -> None:
@@ -426,3 +208,10 @@ class HeldLog:
                 break
             end += 1
         return slice(start, end)
+
+
+# Re-exports for importers that have not moved yet.
+from raylite.actors.core.log_effects import StoreDropped as StoreDropped  # noqa: E402, PLC0414
+from raylite.actors.core.log_effects import StoreGaveUp as StoreGaveUp  # noqa: E402, PLC0414
+from raylite.actors.core.log_effects import StorePromise as StorePromise  # noqa: E402, PLC0414
+from raylite.actors.core.log_index import note_epoch as note_epoch  # noqa: E402, PLC0414

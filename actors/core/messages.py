@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.log import Base
+from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 

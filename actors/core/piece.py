@@ -1,24 +1,24 @@
-"""Entries as they travel and rest: one or more pieces, chained by a running digest.
+"""The encoding of log entries.
 
-An entry is one committed transaction. Most are a single piece; a large one is cut into pieces that share its
-sequence, and only the piece with the flag LAST completes it. A piece's place is a bookmark whose digest covers
-every byte of the log up to and including that piece, so a digest names one prefix of one log.
+An entry is one committed transaction. A large entry is split into pieces that share its sequence number, and the piece
+with the LAST flag completes it. A piece's position (`place`) is a bookmark whose digest covers the log up to and
+including that piece, so a digest identifies one prefix of one log.
+
 Layout, big-endian (docs/internals/formats.md): header, extra, page numbers (u32 each), pages.
-`EntryWriter` makes the next entries of a log out of commits; alone it assigns sequence, time and digest.
 """
 
 from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import CLOCK_SECONDS, PIECE_BYTES
 from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored
 
@@ -29,7 +29,7 @@ _LAST = 1
 
 
 class Kind(enum.IntEnum):
-    """What an entry is; `RESTORE` has its number reserved in the format."""
+    """The type of a log entry. The format reserves a number for `RESTORE`."""
 
     WRITE = 1
     EMPTY = 2
@@ -41,12 +41,14 @@ _KINDS = {int(kind): kind for kind in Kind}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """Everything of a piece but its pages.
+    """The header of a piece.
 
-    number: index of the piece in its entry; time_us: wall clock, microseconds since 1970, falling along a log only
-    where its leader's clock was set back; page_size: bytes; database_pages: size of the database after the entry, in
-    pages; extra: for MEMBERS the encoded members; for the last piece of a WRITE, and for an EMPTY, the notes of its
-    writes, see `Keys`.
+    Attributes:
+        number: The index of the piece within its entry.
+        time_us: Unix time. It decreases along a log only where the leader's clock was set back.
+        page_size: Bytes per page.
+        database_pages: The size of the database after the entry.
+        extra: The encoded members for MEMBERS. The idempotency notes for EMPTY and for the last piece of a WRITE.
     """
 
     kind: Kind
@@ -62,7 +64,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A piece without its bytes: what the protocol needs to know of it. size: encoded bytes."""
+    """The metadata of a piece that the protocol needs. `size` is its encoded length in bytes."""
 
     place: Bookmark
     kind: Kind
@@ -246,98 +248,16 @@ def decode_members(extra: bytes) -> Members:
         ) from error
 
 
-class Span(msgspec.Struct, frozen=True):
-    """A piece that is read again from the WAL when it is needed, while that holds it. read: page of a frame."""
+# Re-exports for importers that have not moved yet. They are lazy because `entry_writer` imports this module.
+if TYPE_CHECKING:
+    from raylite.actors.core.entry_writer import EntryWriter as EntryWriter  # noqa: PLC0414
+    from raylite.actors.core.entry_writer import Made as Made  # noqa: PLC0414
+    from raylite.actors.core.entry_writer import Span as Span  # noqa: PLC0414
+else:
 
-    header: Header
-    numbers: Sequence[int]
-    frames: Sequence[int]
-    read: Callable[[int], bytes]
+    def __getattr__(name):
+        if name not in ("Span", "Made", "EntryWriter"):
+            raise AttributeError(name)
+        from raylite.actors.core import entry_writer  # noqa: PLC0415
 
-    def load(self) -> bytes:
-        """The piece's bytes."""
-        return encode(self.header, Pages(self.numbers, [self.read(frame) for frame in self.frames]))
-
-
-class Made(Piece, frozen=True, kw_only=True):
-    """A new piece. source: its bytes are at hand for an entry of one piece, else in the WAL."""
-
-    source: bytes | Span
-
-
-class EntryWriter:
-    """The end of one log, as the leader of `epoch` writes it. Used by one thread.
-
-    tail: the place behind its last piece; whole: that of its last entry that is, which any thread may ask for.
-
-    clock_us: microseconds since 1970. An entry carries no time below that of the one before, unless this very clock
-    was set back in between: then that one's was wrong.
-    """
-
-    def __init__(self, epoch: int, tail: Bookmark, tail_us: int, clock_us: Callable[[], int]) -> None:
-        self.epoch, self.tail, self.whole = epoch, tail, tail
-        self._last_us = tail_us
-        self._clock_us = clock_us
-        self._shown_us = 0
-
-    def empty(self, notes: bytes = b"", version: int = VERSION) -> Made:
-        """An entry without pages: the first of a reign, or a write with a key that has changed nothing."""
-        return self._special(Kind.EMPTY, notes, None, version)
-
-    def members(self, members: Members) -> Made:
-        """An entry that changes the members."""
-        return self._special(Kind.MEMBERS, encode_members(members), members)
-
-    def write(
-        self,
-        page_size: int,
-        database_pages: int,
-        pages: Sequence[tuple[int, int]],
-        read: Callable[[int], bytes],
-        notes: bytes = b"",
-    ) -> Iterator[Made]:
-        """The pieces of one commit. pages: (page number, WAL frame), ascending; read: the page in a frame.
-
-        notes: of writes with a key, see `Keys`; the last piece carries them.
-        """
-        per_piece = max(1, PIECE_BYTES // page_size)
-        count = -(-len(pages) // per_piece)
-        sequence, time_us = self.tail.sequence + 1, self._time()
-        for number in range(count):
-            part = pages[number * per_piece : (number + 1) * per_piece]
-            last = number == count - 1
-            header = Header(
-                Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
-                notes if last else b"",
-            )  # fmt: skip
-            span = Span(header, [page for page, _ in part], [frame for _, frame in part], read)
-            encoded = span.load()
-            yield self._made(header, encoded, None, encoded if count == 1 else span)
-
-    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> Made:
-        header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra, version)
-        encoded = encode(header, Pages((), ()))
-        return self._made(header, encoded, members, encoded)
-
-    def _made(self, header: Header, encoded: bytes, members: Members | None, source: bytes | Span) -> Made:
-        digest = extend(self.tail.digest, encoded)
-        self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
-        if header.last:
-            self.whole = self.tail
-        return Made(
-            self.tail,
-            header.kind,
-            header.number,
-            header.last,
-            len(encoded),
-            header.time_us,
-            members,
-            source=source,
-        )
-
-    def _time(self) -> int:
-        shows = self._clock_us()
-        was_set_back = shows < self._shown_us - CLOCK_SECONDS * 1e6 / 2
-        self._shown_us = shows
-        self._last_us = shows if was_set_back else max(self._last_us, shows)
-        return self._last_us
+        return getattr(entry_writer, name)

@@ -17,7 +17,8 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.actors.core.log import Base, HeldLog
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_index import Base
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull

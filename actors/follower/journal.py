@@ -15,26 +15,24 @@ from itertools import groupby
 from pathlib import Path
 
 from raylite.actors import machine
-from raylite.actors.core.log import HeldLog, Location, Part
+from raylite.actors.core.log import HeldLog, Part
+from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept
-from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
-from raylite.actors.follower.segment import (
-    FIRST,
+from raylite.actors.follower.ownership import Owner, claim
+from raylite.actors.follower.records import (
     PLACE_BYTES,
     SALT_BYTES,
     SYNCED,
-    Header,
     Kind,
-    OpenSegment,
-    Owner,
     Record,
-    claim,
     decode_head,
     take_apart,
 )
+from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
+from raylite.actors.follower.segment import FIRST, Header, OpenSegment
 from raylite.actors.follower.state import Recovered
 from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.storage.files import Files, RealFiles

@@ -15,24 +15,21 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log import Location, StoreCut, StoreGaveUp
+from raylite.actors.core.log_effects import StoreCut, StoreGaveUp
+from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
-from raylite.actors.follower.segment import (
-    BLOCK_BYTES,
-    FIRST,
+from raylite.actors.follower.records import (
     MAGIC,
     Encoder,
     Head,
-    Header,
     Kind,
     Parts,
     Record,
     check_readable,
     decode_head,
-    decode_header,
-    path_of,
     take_apart,
 )
+from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, path_of
 from raylite.actors.follower.state import Recovered
 from raylite.actors.storage.files import Files
 from raylite.policies import limits

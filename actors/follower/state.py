@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from raylite.actors.core.log import (
-    HeldLog,
-    Location,
-    LogIndex,
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_effects import (
     StoreBase,
     StoreConfirmed,
     StoreCut,
@@ -15,9 +13,10 @@ from raylite.actors.core.log import (
     StorePiece,
     StorePromise,
 )
+from raylite.actors.core.log_index import Location, LogIndex
 from raylite.actors.core.piece import describe
 from raylite.actors.follower.checkpoint import Awaited, Kept
-from raylite.actors.follower.segment import (
+from raylite.actors.follower.records import (
     PLACE_BYTES,
     Change,
     Kind,

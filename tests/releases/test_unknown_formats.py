@@ -11,7 +11,7 @@ from tests.releases.stored import run, unpack
 from raylite.actors.cold import codec, copying, marker
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.folder import open_store
-from raylite.actors.follower import segment
+from raylite.actors.follower import records
 from raylite.actors.registry import schema
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
@@ -87,7 +87,7 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
 
 def test_later_journals_are_refused_even_if_the_directory_does_not_say_so(tmp_path):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(segment, "VERSION", 9)
+        patch.setattr(records, "VERSION", 9)
         run(tmp_path)
     before = fingerprint(tmp_path / "followers")
     with pytest.raises(UnsupportedVersion, match="version 9"):

@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of, name_of
 
 from raylite.actors.core import follower, primary, replica
-from raylite.actors.core.log import HeldLog, LogIndex
-from raylite.actors.core.peers import Bounds, peer_of
-from raylite.actors.core.primary import Waiting
+from raylite.actors.core.gate import Queries, Waiting
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_index import LogIndex
+from raylite.actors.core.progress import peer_of
+from raylite.actors.core.sending import Bounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import NotPrimary
@@ -126,7 +128,7 @@ def _of_queries(
     return []
 
 
-def queries_of(core: primary.PrimaryCore) -> primary.Queries:
+def queries_of(core: primary.PrimaryCore) -> Queries:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
     if core.queries is None or core.phase in (primary.Phase.CONFIRMING, primary.Phase.REPLAYING):
         raise NotPrimary(core.name, core.epoch)

@@ -18,10 +18,10 @@ from tests.unit.log_model import opened
 
 from raylite.actors.core import follower
 from raylite.actors.core.leader import Confirmed
-from raylite.actors.core.log import Store, StoreFounded
+from raylite.actors.core.log_effects import Store, StoreFounded
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.segment import Record, StoreJoined
+from raylite.actors.follower.records import Record, StoreJoined
 from raylite.policies.bookmark import Bookmark
 
 OLD, NEW = "a,b,c", "b,c,d"

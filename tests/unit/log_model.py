@@ -9,9 +9,8 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.log import (
-    Base,
-    Part,
+from raylite.actors.core.log import Part
+from raylite.actors.core.log_effects import (
     StoreBase,
     StoreConfirmed,
     StoreCut,
@@ -21,9 +20,11 @@ from raylite.actors.core.log import (
     StorePiece,
     StorePromise,
 )
+from raylite.actors.core.log_index import Base
 from raylite.actors.core.piece import Header, Kind, Pages, describe, describe_all, encode
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.segment import Change, Owner, Record, StoreJoined
+from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.records import Change, Record, StoreJoined
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
 

@@ -14,7 +14,7 @@ from tests.simulation.core.entries import Made
 from tests.simulation.core.history import Kind, Operation
 from tests.simulation.core.requests import Answer
 
-from raylite.actors.core import log
+from raylite.actors.core.log_effects import StorePiece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members, majority
 
@@ -122,7 +122,7 @@ class Checkers:
         """A follower has these on disk."""
         for record in records:
             change = record.change
-            if not isinstance(change, log.StorePiece) or not change.piece.last:
+            if not isinstance(change, StorePiece) or not change.piece.last:
                 continue
             if change.piece.place.epoch == record.epoch:
                 self._vote(incarnation, change.piece.place)

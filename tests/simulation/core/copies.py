@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 from tests.simulation.core.entries import State, changes
 
-from raylite.actors.core.history import Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 

@@ -13,7 +13,7 @@ from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
 from raylite.actors.core.follower import FollowerLog
-from raylite.actors.core.history import Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.piece import Piece
 from raylite.actors.core.piece import describe as describe_one
 from raylite.actors.core.primary import PrimaryCore

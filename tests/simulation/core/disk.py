@@ -8,9 +8,19 @@ from random import Random
 
 import msgspec
 
-from raylite.actors.core import log
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import Base, LogIndex
+from raylite.actors.core.log_effects import (
+    Store,
+    StoreBase,
+    StoreConfirmed,
+    StoreCut,
+    StoreDropped,
+    StoreFounded,
+    StoreGaveUp,
+    StorePiece,
+    StorePromise,
+)
+from raylite.actors.core.log_index import Base, LogIndex
 from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Members
@@ -22,7 +32,7 @@ class StoreJoined(msgspec.Struct, frozen=True):
     incarnation: str
 
 
-Change = StoreJoined | log.Store
+Change = StoreJoined | Store
 
 
 class Full(enum.Enum):
@@ -72,9 +82,9 @@ class Disk:
     def write(self, change: Change, epoch: int) -> None:
         """Adds a record; a confirmed mark needs no sync of its own."""
         self.records.append(Record(change, epoch))
-        if isinstance(change, log.StorePiece):
+        if isinstance(change, StorePiece):
             self.encoded[change.piece.place] = change.encoded
-        if not isinstance(change, log.StoreConfirmed):
+        if not isinstance(change, StoreConfirmed):
             self.wanted = len(self.records)
 
     def sync(self, end: int) -> Sequence[Record]:
@@ -122,21 +132,21 @@ class Recovered:
     def apply(self, change: Change) -> None:
         """One more record."""
         match change:
-            case log.StorePiece(piece, _):
+            case StorePiece(piece, _):
                 self.pieces.append(piece)
-            case log.StorePromise(epoch):
+            case StorePromise(epoch):
                 self.promised = epoch
-            case log.StoreCut(place):
+            case StoreCut(place):
                 self._cut(place)
-            case log.StoreConfirmed(confirmed):
+            case StoreConfirmed(confirmed):
                 self.confirmed = confirmed
-            case log.StoreFounded(members):
+            case StoreFounded(members):
                 self.members = members
-            case log.StoreBase(base):
+            case StoreBase(base):
                 self._begin_behind(base)
-            case log.StoreGaveUp():
+            case StoreGaveUp():
                 self.gave_up = True
-            case StoreJoined() | log.StoreDropped():
+            case StoreJoined() | StoreDropped():
                 pass  # no database is deleted here
 
     def _cut(self, place: Bookmark) -> None:

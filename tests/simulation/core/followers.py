@@ -12,9 +12,10 @@ from tests.simulation.core.disk import Disk, Full, StoreJoined
 from tests.simulation.core.world import Action, Process, World
 
 from raylite.actors.core import follower as core
-from raylite.actors.core import log as store
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import HeldLog, LogIndex
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreGaveUp
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.limits import LEASE_SECONDS
 
@@ -154,11 +155,11 @@ class FollowerProcess(Process):
 
     def _watch(self, change: core.Effect) -> None:
         checkers = self.follower.checkers
-        if isinstance(change, store.StoreConfirmed):
+        if isinstance(change, StoreConfirmed):
             checkers.marked(change.confirmed, self.name)
-        elif isinstance(change, store.StoreBase):
+        elif isinstance(change, StoreBase):
             checkers.marked(change.base.place, self.name)
-        elif isinstance(change, store.StoreGaveUp):
+        elif isinstance(change, StoreGaveUp):
             checkers.violated(Checker.KEPT, f"{self.name} gave its log up")
 
     def _load(self, effect: core.Load) -> None:

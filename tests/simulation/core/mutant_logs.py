@@ -11,7 +11,8 @@ from tests.simulation.core.cores import describe
 
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
-from raylite.actors.core.log import Base, LogIndex
+from raylite.actors.core.log_effects import Store, StoreBase
+from raylite.actors.core.log_index import Base, LogIndex
 from raylite.actors.core.piece import Piece, decode_header
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.quorum import Member, Members
@@ -67,13 +68,13 @@ class MarksUpToItsTail(store.HeldLog):
 
 
 class DropsWhatFollowsABase(store.HeldLog):
-    def rebase(self, base: Base) -> list[store.Store]:
+    def rebase(self, base: Base) -> list[Store]:
         self.index, self.confirmed = LogIndex.behind(base), base.place
-        return [store.StoreBase(base)]
+        return [StoreBase(base)]
 
 
 class TrimsAllItHolds(store.HeldLog):
-    def trim(self, held: Bookmark) -> list[store.Store]:
+    def trim(self, held: Bookmark) -> list[Store]:
         self.confirmed = self.index.tail
         return super().trim(self.confirmed)
 
@@ -84,7 +85,7 @@ class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
 
 
 class PromisesNothingByAppend(follower.FollowerLog):
-    def _follow(self, epoch: int) -> list[store.Store]:
+    def _follow(self, epoch: int) -> list[Store]:
         return []
 
 

@@ -8,8 +8,14 @@ import msgspec
 from tests.simulation.core import primaries, sessions
 from tests.simulation.core.history import Kind, Operation
 
-from raylite.actors.core import history, leader, messages, peers, primary, takeover
+from raylite.actors.core import leader, messages, primary, progress, takeover
+from raylite.actors.core.catch_up import CatchingUp
+from raylite.actors.core.gate import Queries, Respond, Waiting
 from raylite.actors.core.history import History
+from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.progress import Peer
+from raylite.actors.core.quorum import Voters
+from raylite.actors.core.sending import Ship, Shipping
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, agreed
 
@@ -30,7 +36,7 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
 class CountsSequences(leader.Leader):
     """Believes a sequence, whatever the digest."""
 
-    def _appended(self, peer: peers.Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
+    def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         window, sequence = self.window, reply.place.sequence
         if window.find(reply.place) is None and sequence >= window.start.sequence:
             places = [window.place(ordinal) for ordinal in range(window.first, window.end + 1)]
@@ -42,10 +48,10 @@ class CountsSequences(leader.Leader):
 class CountsOldEntries(leader.Leader):
     """Takes what it adopted for confirmed as soon as a quorum holds it; sends that by itself to whoever misses it."""
 
-    def _make_catching_up(self) -> peers.CatchingUp:
+    def _make_catching_up(self) -> CatchingUp:
         return SendsWhatWasAdopted(self.window, self.peers, self.confirmation, self._shipping)
 
-    def _appended(self, peer: peers.Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
+    def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         effects = super()._appended(peer, reply, now)
         adopted, confirmed = self.window.start, self.confirmation.place
         held = agreed(self.voters.members, self.voters.acked) >= 0 and not self.window.first
@@ -55,22 +61,22 @@ class CountsOldEntries(leader.Leader):
         return [leader.Confirmed(adopted), *effects]
 
 
-class SendsWhatWasAdopted(peers.CatchingUp):
+class SendsWhatWasAdopted(CatchingUp):
     def is_own(self, place: Bookmark, agreed: Bookmark) -> bool:
         return place.sequence <= self._window.start.sequence
 
 
 class LeasedFromTheAnswer(leader.Leader):
-    def _make_voters(self, members: Members, now: float) -> peers.Voters:
+    def _make_voters(self, members: Members, now: float) -> Voters:
         return VotersLeasedFromTheAnswer(members, self.peers, self.window, now)
 
 
-class VotersLeasedFromTheAnswer(peers.Voters):
-    def _make_peer(self, member: Member, now: float) -> peers.Peer:
-        return PeerLeasedFromTheAnswer(peers.peer_of(member), member, self._window.start, now)
+class VotersLeasedFromTheAnswer(Voters):
+    def _make_peer(self, member: Member, now: float) -> Peer:
+        return PeerLeasedFromTheAnswer(progress.peer_of(member), member, self._window.start, now)
 
 
-class PeerLeasedFromTheAnswer(peers.Peer):
+class PeerLeasedFromTheAnswer(Peer):
     def acknowledge(
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
     ) -> None:
@@ -81,11 +87,11 @@ class PeerLeasedFromTheAnswer(peers.Peer):
 class AsksOneSetOnly(leader.Leader):
     """Takes a majority of the newest set for a quorum, of the lease and of who answers."""
 
-    def _make_voters(self, members: Members, now: float) -> peers.Voters:
+    def _make_voters(self, members: Members, now: float) -> Voters:
         return VotersOfOneSet(members, self.peers, self.window, now)
 
 
-class VotersOfOneSet(peers.Voters):
+class VotersOfOneSet(Voters):
     def _deciding(self) -> Members:
         return Members(self.members.following or self.members.current)
 
@@ -106,15 +112,15 @@ class HastyMembership(leader.Membership):
 class TalksMuch(leader.Leader):
     """No misreading: before pieces it sends a heartbeat, and to everyone its newest mark, held there or not."""
 
-    def _make_shipping(self) -> peers.Shipping:
+    def _make_shipping(self) -> Shipping:
         return TalkativeShipping(self.window, self.confirmation, self._bounds)
 
 
-class TalkativeShipping(peers.Shipping):
-    def _mark(self, peer: peers.Peer, end: int) -> Bookmark:
+class TalkativeShipping(Shipping):
+    def _mark(self, peer: Peer, end: int) -> Bookmark:
         return self._confirmation.place
 
-    def pump(self, peer: peers.Peer, now: float) -> list[peers.Ship]:
+    def pump(self, peer: Peer, now: float) -> list[Ship]:
         behind = peer.has_room(self._bounds.inflight_bytes) and peer.next < self._window.end
         return [*([self.heartbeat(peer, now)] if behind else []), *super().pump(peer, now)]
 
@@ -128,33 +134,33 @@ class WritesAdoptedTailIntoFile(primary.PrimaryCore):
 
 
 class SkipsGateForReads(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> primary.Queries:
+    def _make_queries(self, leader: leader.Leader, history: History) -> Queries:
         return QueriesWithoutGateForReads(self.name, leader, history)
 
 
-class QueriesWithoutGateForReads(primary.Queries):
-    def finished(self, waiting: primary.Waiting, now: float) -> list[primary.Respond]:
+class QueriesWithoutGateForReads(Queries):
+    def finished(self, waiting: Waiting, now: float) -> list[Respond]:
         if waiting.wrote:
             return super().finished(waiting, now)
-        return [primary.Respond(waiting.token, waiting.mark, None)]
+        return [Respond(waiting.token, waiting.mark, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
-    def finish(self, waiting: primary.Waiting, operation: Operation) -> None:
+    def finish(self, waiting: Waiting, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
-            self.carry_out([primary.Respond(waiting.token, waiting.mark, None)])
+            self.carry_out([Respond(waiting.token, waiting.mark, None)])
         else:
             super().finish(waiting, operation)
 
 
 class ChecksNoLease(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> primary.Queries:
+    def _make_queries(self, leader: leader.Leader, history: History) -> Queries:
         return QueriesWithoutLease(self.name, leader, history)
 
 
-class QueriesWithoutLease(primary.Queries):
-    def _release(self, waiting: Sequence[primary.Waiting], now: float) -> list[primary.Respond]:
-        return [primary.Respond(one.token, one.mark, None) for one in waiting]
+class QueriesWithoutLease(Queries):
+    def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
+        return [Respond(one.token, one.mark, None) for one in waiting]
 
 
 class KeepsToTheMembersItWasTold(primary.PrimaryCore):
@@ -189,7 +195,7 @@ class AsksTwoAtOnce(sessions.Session):
 # Keys
 
 
-class ForgetsWithoutKnowing(history.Keys):
+class ForgetsWithoutKnowing(Keys):
     """Runs whatever it does not know."""
 
     def may_have_forgotten(self, since: int) -> bool:
@@ -201,4 +207,4 @@ class BeginsWithoutKeys(primaries.Primary):
 
     def replayed(self) -> None:
         super().replayed()
-        self.keys = history.Keys()
+        self.keys = Keys()

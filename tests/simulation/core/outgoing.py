@@ -13,8 +13,10 @@ from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.catch_up import Fetch, Forward, Rebase
 from raylite.actors.core.leader import Diverge
-from raylite.actors.core.peers import Fetch, Forward, Rebase, Ship, peer_of
+from raylite.actors.core.progress import peer_of
+from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Ask
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotPrimary

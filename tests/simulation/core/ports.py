@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from raylite.actors.core.peers import Bounds
+from raylite.actors.core.sending import Bounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
 

@@ -21,10 +21,11 @@ from tests.simulation.core.world import Action, Process
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
-from raylite.actors.core.history import Keys, encode_notes
+from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.gate import Respond, Waiting
+from raylite.actors.core.idempotency import Keys, encode_notes
 from raylite.actors.core.leader import Propose
-from raylite.actors.core.peers import Fetch, Forward, Rebase, Ship
-from raylite.actors.core.primary import Respond, Waiting
+from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Ask
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

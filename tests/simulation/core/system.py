@@ -17,7 +17,7 @@ from tests.simulation.core.sessions import Session
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.peers import Bounds
+from raylite.actors.core.sending import Bounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS, REPLACE_SECONDS

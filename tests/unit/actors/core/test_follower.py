@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import follower as core
-from raylite.actors.core import log as store
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import Base, HeldLog, LogIndex
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_effects import StoreConfirmed, StoreCut, StoreGaveUp, StorePiece, StorePromise
+from raylite.actors.core.log_index import Base, LogIndex
 from raylite.actors.core.piece import Piece, describe
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.limits import LEASE_SECONDS
@@ -32,20 +33,20 @@ class Disk:
 
     def write(self, effect: core.Effect) -> None:
         match effect:
-            case store.StorePiece():
+            case StorePiece():
                 assert describe(self.end, effect.encoded) == effect.piece
                 self.pieces.append(effect.piece)
-            case store.StoreCut():
+            case StoreCut():
                 places = [self.start, *(piece.place for piece in self.pieces)]
                 del self.pieces[places.index(effect.place) :]
-            case store.StorePromise():
+            case StorePromise():
                 assert effect.epoch > self.promised
                 self.promised = effect.epoch
-            case store.StoreConfirmed():
+            case StoreConfirmed():
                 assert effect.confirmed.sequence > self.confirmed.sequence
                 assert effect.confirmed in [piece.place for piece in self.pieces if piece.last]
                 self.confirmed = effect.confirmed
-            case store.StoreGaveUp():
+            case StoreGaveUp():
                 self.gave_up = True
             case _:
                 raise AssertionError(f"not expected: {effect}")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.primary import Gate
+from raylite.actors.core.gate import Gate
 from raylite.policies.errors import NotPrimary, Overloaded
 
 _OVER = NotPrimary("shop", 3)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.history import KEY_BYTES, Keys, encode_notes
+from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
 from raylite.policies.errors import Corrupt
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.catch_up import Fetch
 from raylite.actors.core.leader import Leader, Propose
-from raylite.actors.core.peers import Fetch, peer_of
+from raylite.actors.core.progress import peer_of
 from raylite.actors.core.takeover import Adopted
 
 MEMBERS = members_of("a")

@@ -6,7 +6,8 @@ import pytest
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog
-from raylite.actors.core.log import HeldLog, LogIndex
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import origin
 from raylite.policies.limits import LEASE_SECONDS
 from raylite.policies.quorum import Member, Members

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.core.peers import Peer, State
+from raylite.actors.core.progress import Peer, State
 from raylite.policies.bookmark import origin
 from raylite.policies.limits import HEARTBEAT_SECONDS, RETRY_SECONDS
 from raylite.policies.quorum import Member

@@ -12,10 +12,10 @@ from tests.unit.actors.follower.test_records import members, places
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import entries
 
-from raylite.actors.core.log import Location
+from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, decode, first_needed
-from raylite.actors.follower.segment import StoreJoined
+from raylite.actors.follower.records import StoreJoined
 from raylite.actors.follower.state import Recovered
 from raylite.policies.errors import Corrupt
 

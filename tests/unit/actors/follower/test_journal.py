@@ -14,10 +14,8 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, place_of
 
-from raylite.actors.core.log import (
-    Base,
-    Location,
-    Part,
+from raylite.actors.core.log import Part
+from raylite.actors.core.log_effects import (
     StoreConfirmed,
     StoreCut,
     StoreDropped,
@@ -25,8 +23,11 @@ from raylite.actors.core.log import (
     StorePiece,
     StorePromise,
 )
+from raylite.actors.core.log_index import Base, Location
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.segment import Owner, Record, StoreJoined, numbers, take_apart
+from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.records import Record, StoreJoined, take_apart
+from raylite.actors.follower.segment import numbers
 from raylite.actors.follower.state import Recovered
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.bookmark import origin

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.log_model import State, Writer, apply, copied, observe, opened, trimmed
 
-from raylite.actors.core.log import Location
+from raylite.actors.core.log_index import Location
 from raylite.actors.follower.checkpoint import Checkpoint, first_needed
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.segment import Record
+from raylite.actors.follower.records import Record
 from raylite.actors.follower.state import Recovered
 from raylite.policies.errors import StorageFailed, StorageFull
 

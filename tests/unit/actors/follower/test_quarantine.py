@@ -12,6 +12,7 @@ from tests.unit.log_model import DIRECTORY, begin, entries, opened
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Checkpoint
+from raylite.actors.follower.records import Parts, Record
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 
@@ -87,16 +88,16 @@ def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, valu
 def later_piece(disk, patch):
     first, *_ = entries("new", 1)
     change = msgspec.structs.replace(first.change, encoded=b"\x09" + first.change.encoded[1:])
-    stored(disk, [*begin("new"), segments.Record("new", change)])
+    stored(disk, [*begin("new"), Record("new", change)])
 
 
 def later_kind(disk, patch):
-    patch.setattr("raylite.actors.follower.journal.take_apart", lambda _: segments.Parts(99, b"new"))
+    patch.setattr("raylite.actors.follower.journal.take_apart", lambda _: Parts(99, b"new"))
     stored(disk, begin("new"))
 
 
 def later_record(disk, patch):
-    patch.setattr(segments, "VERSION", 9)
+    patch.setattr("raylite.actors.follower.records.VERSION", 9)
     stored(disk, begin("new"))
 
 

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.log import (
-    Base,
+from raylite.actors.core.log_effects import (
     StoreBase,
     StoreConfirmed,
     StoreCut,
@@ -20,28 +19,25 @@ from raylite.actors.core.log import (
     StorePiece,
     StorePromise,
 )
+from raylite.actors.core.log_index import Base
 from raylite.actors.core.piece import Kind as PieceKind
 from raylite.actors.core.piece import Piece
-from raylite.actors.follower.segment import (
-    BLOCK_BYTES,
-    FIRST,
+from raylite.actors.follower.records import (
     PLACE_BYTES,
     SYNCED,
     Change,
     Encoder,
     Head,
-    Header,
     Kind,
     Parts,
     Record,
     StoreJoined,
     decode_change,
     decode_head,
-    decode_header,
     decode_place,
-    encode_header,
     take_apart,
 )
+from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, encode_header
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members

@@ -14,9 +14,11 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, entry, opened, piece_of, place_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import Base, Location, StoreBase
-from raylite.actors.follower.follower import StoredLogs
-from raylite.actors.follower.segment import Record, StoreJoined, path_of
+from raylite.actors.core.log_effects import StoreBase
+from raylite.actors.core.log_index import Base, Location
+from raylite.actors.follower.log_store import StoredLogs
+from raylite.actors.follower.records import Record, StoreJoined
+from raylite.actors.follower.segment import path_of
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Cork
 from raylite.policies.bookmark import origin

@@ -1,0 +1,111 @@
+"""Turns commits into log entries, and assigns their sequence numbers, timestamps and digests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import msgspec
+
+from raylite.actors.core.piece import VERSION, Header, Kind, Pages, Piece, encode, encode_members
+from raylite.policies.bookmark import Bookmark, extend
+from raylite.policies.limits import CLOCK_SECONDS, PIECE_BYTES
+from raylite.policies.quorum import Members
+
+
+class Span(msgspec.Struct, frozen=True):
+    """A piece whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
+
+    header: Header
+    numbers: Sequence[int]
+    frames: Sequence[int]
+    read: Callable[[int], bytes]
+
+    def load(self) -> bytes:
+        """The piece's bytes."""
+        return encode(self.header, Pages(self.numbers, [self.read(frame) for frame in self.frames]))
+
+
+class Made(Piece, frozen=True, kw_only=True):
+    """A new piece. `source` holds the bytes of a single-piece entry, and otherwise refers to the WAL."""
+
+    source: bytes | Span
+
+
+class EntryWriter:
+    """Creates the log entries of the leader of `epoch`. Only one thread may write.
+
+    `clock_us` returns Unix time. Timestamps never decrease unless that clock is set back, which shows that the
+    earlier timestamps were wrong.
+
+    Attributes:
+        tail: The position after the last piece.
+        whole: The position after the last complete entry. Any thread may read it.
+    """
+
+    def __init__(self, epoch: int, tail: Bookmark, tail_us: int, clock_us: Callable[[], int]) -> None:
+        self.epoch, self.tail, self.whole = epoch, tail, tail
+        self._last_us = tail_us
+        self._clock_us = clock_us
+        self._shown_us = 0
+
+    def empty(self, notes: bytes = b"", version: int = VERSION) -> Made:
+        """An entry without pages: the first of a reign, or a write with a key that has changed nothing."""
+        return self._special(Kind.EMPTY, notes, None, version)
+
+    def members(self, members: Members) -> Made:
+        """An entry that changes the members."""
+        return self._special(Kind.MEMBERS, encode_members(members), members)
+
+    def write(
+        self,
+        page_size: int,
+        database_pages: int,
+        pages: Sequence[tuple[int, int]],
+        read: Callable[[int], bytes],
+        notes: bytes = b"",
+    ) -> Iterator[Made]:
+        """The pieces of one commit. pages: (page number, WAL frame), ascending; read: the page in a frame.
+
+        notes: of writes with a key, see `Keys`; the last piece carries them.
+        """
+        per_piece = max(1, PIECE_BYTES // page_size)
+        count = -(-len(pages) // per_piece)
+        sequence, time_us = self.tail.sequence + 1, self._time()
+        for number in range(count):
+            part = pages[number * per_piece : (number + 1) * per_piece]
+            last = number == count - 1
+            header = Header(
+                Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
+                notes if last else b"",
+            )  # fmt: skip
+            span = Span(header, [page for page, _ in part], [frame for _, frame in part], read)
+            encoded = span.load()
+            yield self._made(header, encoded, None, encoded if count == 1 else span)
+
+    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> Made:
+        header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra, version)
+        encoded = encode(header, Pages((), ()))
+        return self._made(header, encoded, members, encoded)
+
+    def _made(self, header: Header, encoded: bytes, members: Members | None, source: bytes | Span) -> Made:
+        digest = extend(self.tail.digest, encoded)
+        self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
+        if header.last:
+            self.whole = self.tail
+        return Made(
+            self.tail,
+            header.kind,
+            header.number,
+            header.last,
+            len(encoded),
+            header.time_us,
+            members,
+            source=source,
+        )
+
+    def _time(self) -> int:
+        shows = self._clock_us()
+        was_set_back = shows < self._shown_us - CLOCK_SECONDS * 1e6 / 2
+        self._shown_us = shows
+        self._last_us = shows if was_set_back else max(self._last_us, shows)
+        return self._last_us

@@ -1,0 +1,264 @@
+"""Query admission and the output gate (docs/internals/protocol.md).
+
+Each response has a mark: the newest log entry that its query may have seen. The gate holds the response until that
+entry is committed. The response is replaced by an error if it times out or the primary stops first.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+import msgspec
+
+from raylite.actors.core.history import History
+from raylite.actors.core.leader import Leader
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import (
+    Error,
+    NoQuorum,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    StorageFull,
+    Unavailable,
+)
+from raylite.policies.quorum import majority
+
+T = TypeVar("T")
+
+
+class Gate(Generic[T]):
+    """A queue of at most `bound` waiters, ordered by mark and then by arrival.
+
+    Every waiter in the queue has a mark above `mark`. A broken gate is empty.
+    """
+
+    def __init__(self, bound: int) -> None:
+        self.bound = bound
+        self.mark = -1
+        self.error: Error | None = None
+        self._arrivals = 0
+        self._heap: list[tuple[int, int, T]] = []
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def wait(self, sequence: int, waiter: T) -> bool:
+        """Whether the response with mark `sequence` may leave at once; else `waiter` is held.
+
+        Raises the error that broke the gate, or `Overloaded`: then the waiter is not held. The query has run by
+        now, so whoever admits queries must count those that are still running too.
+        """
+        if self.error is not None:
+            raise self.error
+        if sequence <= self.mark:
+            return True
+        if len(self._heap) >= self.bound:
+            raise Overloaded(
+                f"the primary already has {self.bound:,} responses that are waiting for a quorum of followers",
+                self.bound,
+            )
+        self._arrivals += 1
+        heapq.heappush(self._heap, (sequence, self._arrivals, waiter))
+        return False
+
+    def confirmed(self, sequence: int) -> list[T]:
+        """The waiters that may leave now that everything up to `sequence` is confirmed, in order."""
+        self.mark = max(self.mark, sequence)
+        released: list[T] = []
+        while self._heap and self._heap[0][0] <= self.mark:
+            released.append(heapq.heappop(self._heap)[2])
+        return released
+
+    def drop(self, chosen: Callable[[T], bool]) -> list[T]:
+        """Takes out the waiters that are `chosen`, for instance those past their deadline; in order."""
+        ordered = sorted(self._heap, key=lambda held: held[:2])
+        dropped = [held[2] for held in ordered if chosen(held[2])]
+        if dropped:
+            # A sorted list is a heap.
+            self._heap = [held for held in ordered if not chosen(held[2])]
+        return dropped
+
+    def break_(self, error: Error) -> list[T]:
+        """Ends the gate for good: everyone who waited, in order; whoever comes later gets the first such `error`."""
+        if self.error is None:
+            self.error = error
+        return self.drop(lambda _: True)
+
+
+class Respond(msgspec.Struct, frozen=True):
+    """Send the response identified by `token`, or send `error` instead if it is set."""
+
+    token: object
+    bookmark: Bookmark
+    error: Error | None
+
+
+class Waiting(msgspec.Struct, frozen=True):
+    """A response that is held at the gate.
+
+    Attributes:
+        mark: The newest entry that the query may have seen.
+        wrote: Whether the query created a log entry.
+        deadline: When the response times out.
+        since: If set, the response also times out CONFIRM_SECONDS after this time or after the followers last made
+            progress, whichever is later.
+    """
+
+    token: object
+    mark: Bookmark
+    wrote: bool
+    deadline: float
+    since: float | None = None
+
+
+class Queries:
+    """Admits a primary's queries and releases their responses. After `end`, it releases only errors.
+
+    `leased` holds responses that are committed but wait for the lease. The quorum check is cached until `_look_at`.
+    """
+
+    def __init__(self, name: str, leader: Leader, history: History) -> None:
+        self.name = name
+        self._leader, self._history = leader, history
+        self._gate: Gate[Waiting] = Gate(limits.WAITING_QUERIES)
+        self.leased: list[Waiting] = []
+        self._admitted = 0
+        self._look_at = -math.inf
+        self._answering = 0
+        self._over = False
+
+    # Before they run
+
+    def admit(self, bookmark: Bookmark | None, now: float, *, goes_on: bool = False) -> None:
+        """Raises unless a query may run now: `NotPrimary`, `NoQuorum`, `Overloaded`, `BookmarkError`,
+        or `StorageFull` if not even a read could be answered.
+
+        Whoever is admitted is to be `dismissed`, once. goes_on: others wait for what it ends.
+        """
+        if self._over:
+            raise self._not_primary()
+        if now >= self._look_at or self._leader.lacks_room:
+            self._look(now)
+        if self._admitted >= limits.WAITING_QUERIES and not goes_on:
+            raise Overloaded(
+                f"database {self.name!r} has reached its limit of {limits.WAITING_QUERIES:,} queries in flight",
+                limits.WAITING_QUERIES,
+            )
+        if bookmark is not None:
+            self._check_bookmark(bookmark, now)
+        self._admitted += 1
+
+    def dismissed(self) -> None:
+        """A query that was admitted has its response, or has come to nothing."""
+        self._admitted -= 1
+
+    def _look(self, now: float) -> None:
+        """Raises if no query may run now, for want of followers."""
+        voters, self._look_at = self._leader.voters, now
+        self._answering = voters.answering(now)
+        if not voters.has_quorum(now):
+            raise self._no_quorum()
+        if self._leader.confirmation.unconfirmed and not voters.can_store(now):
+            raise self._full()
+        self._look_at = now + limits.QUORUM_LOOK_SECONDS
+
+    def refusal_of_writes(self, now: float) -> StorageFull | None:
+        """Why no write may begin now, though reads may: too few followers have room for it; None if it may."""
+        return self._full() if self._leader.lacks_room and not self._leader.voters.has_room(now) else None
+
+    def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
+        """A bookmark of a later reign means that this one may be over; while its lease runs there is no later one."""
+        self._history.check_database(bookmark)
+        if bookmark.epoch > self._leader.epoch and not self._leader.may_answer(now):
+            raise self._not_primary()
+        self._history.check(bookmark)
+
+    # After they ran
+
+    def finished(self, waiting: Waiting, now: float) -> list[Respond]:
+        """A query has run: its response leaves when all that it may have seen is confirmed."""
+        if self._over:
+            return [self._refuse(waiting)]
+        if waiting.mark.sequence <= self._leader.confirmed.sequence:
+            return self._release([waiting], now)
+        self._gate.wait(waiting.mark.sequence, waiting)
+        return []
+
+    def confirmed(self, place: Bookmark, now: float) -> list[Respond]:
+        """The responses that waited for this entry."""
+        return self._release(self._gate.confirmed(place.sequence), now)
+
+    def retry(self, now: float) -> list[Respond]:
+        """The responses that waited for the lease, if it runs again."""
+        waiting, self.leased = self.leased, []
+        return self._release(waiting, now)
+
+    def tick(self, now: float) -> list[Respond]:
+        """Looks how the followers are, before a query has to; errors for those that have waited too long."""
+        with suppress(Error):
+            self._look(now)
+        late = [*self._gate.drop(lambda one: self._is_late(one, now))]
+        late += [one for one in self.leased if self._is_late(one, now)]
+        self.leased = [one for one in self.leased if not self._is_late(one, now)]
+        return [self._refuse(one) for one in late]
+
+    def end(self) -> list[Respond]:
+        """The reign is over: whoever waits is told that the outcome is unknown, or to ask again."""
+        self._over = True
+        waiting = [*self._gate.break_(self._not_primary()), *self.leased]
+        self.leased = []
+        return [self._refuse(one) for one in waiting]
+
+    def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
+        """A write's quorum proves that it was the leader's; whatever only read needs the lease, now, after it ran."""
+        reads = [one for one in waiting if not one.wrote]
+        if reads and not self._leader.may_answer(now):
+            self.leased += reads
+            waiting = [one for one in waiting if one.wrote]
+        return [Respond(one.token, one.mark, None) for one in waiting]
+
+    def _is_late(self, waiting: Waiting, now: float) -> bool:
+        if waiting.deadline <= now or waiting.since is None:
+            return waiting.deadline <= now
+        return now - max(waiting.since, self._leader.confirmation.agreed_at) >= limits.CONFIRM_SECONDS
+
+    # Refusals
+
+    def _refuse(self, waiting: Waiting) -> Respond:
+        error = self._outcome_unknown() if waiting.wrote else self._unavailable()
+        return Respond(waiting.token, waiting.mark, error)
+
+    def _outcome_unknown(self) -> OutcomeUnknown:
+        if self._over:
+            return OutcomeUnknown(
+                self.name,
+                "the database's primary stopped or was replaced before a quorum confirmed the write",
+            )
+        low = ", ".join(self._leader.voters.low)
+        full = f" (no disk space left on {low})" if low else ""
+        return OutcomeUnknown(
+            self.name, f"too few of the database's durability followers confirmed the write in time{full}"
+        )
+
+    def _unavailable(self) -> Unavailable | StorageFull:
+        if self._over:
+            return self._not_primary()
+        return self._full() if self._leader.voters.low else self._no_quorum()
+
+    def _not_primary(self) -> NotPrimary:
+        return NotPrimary(self.name, self._leader.epoch)
+
+    def _no_quorum(self) -> NoQuorum:
+        return NoQuorum(self.name, self._answering, majority(len(self._leader.members.current)))
+
+    def _full(self) -> StorageFull:
+        names = ", ".join(self._leader.voters.low)
+        return StorageFull(
+            f"the durability followers of database {self.name!r}", f"no disk space left on {names}"
+        )

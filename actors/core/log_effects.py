@@ -1,0 +1,70 @@
+"""The changes that a follower must write to its journal.
+
+Each effect becomes one record. Records are written in the order of the effects (docs/internals/formats.md).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from raylite.actors.core.log_index import Base
+from raylite.actors.core.piece import Piece
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.quorum import Members
+
+
+class StorePiece(msgspec.Struct, frozen=True):
+    """Append a piece to the log."""
+
+    piece: Piece
+    encoded: bytes
+
+
+class StorePromise(msgspec.Struct, frozen=True):
+    """Record the promise to reject all lower epochs."""
+
+    epoch: int
+
+
+class StoreCut(msgspec.Struct, frozen=True):
+    """Truncate the log after `place`."""
+
+    place: Bookmark
+
+
+class StoreConfirmed(msgspec.Struct, frozen=True):
+    """Record the commit position. This needs no sync, because an older position is still correct."""
+
+    confirmed: Bookmark
+
+
+class StoreFounded(msgspec.Struct, frozen=True):
+    """Record the log's initial membership."""
+
+    members: Members
+
+
+class StoreBase(msgspec.Struct, frozen=True):
+    """Start the log after `base`. Later entries are kept only if the log contains that entry."""
+
+    base: Base
+
+
+class StoreGaveUp(msgspec.Struct, frozen=True):
+    """Record that the log was corrupt and has been discarded."""
+
+
+class StoreDropped(msgspec.Struct, frozen=True):
+    """Record that the database is deleted. The follower discards its log and never joins it again."""
+
+
+Store = (
+    StorePiece
+    | StorePromise
+    | StoreCut
+    | StoreConfirmed
+    | StoreFounded
+    | StoreBase
+    | StoreGaveUp
+    | StoreDropped
+)

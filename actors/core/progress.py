@@ -1,0 +1,180 @@
+"""A leader's view of one follower or replica: its replication state and the messages in flight."""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.limits import CLOCK_SECONDS, HEARTBEAT_SECONDS, PEER_SILENCE_SECONDS, RETRY_SECONDS
+from raylite.policies.quorum import Member
+
+
+class State(enum.Enum):
+    """The replication state of a peer.
+
+    AWAY: There is no connection.
+    PROBING: The leader has asked where the peer's log ends.
+    STREAMING: The peer receives pieces from the window, starting at `Peer.next`.
+    CATCHING_UP: The peer receives pieces that are read from another follower.
+    """
+
+    AWAY = enum.auto()
+    PROBING = enum.auto()
+    STREAMING = enum.auto()
+    CATCHING_UP = enum.auto()
+
+
+def peer_of(member: Member) -> str:
+    """The peer id of a follower: an incarnation is made once, so no two logs share it."""
+    return f"{member.follower}/{member.incarnation}"
+
+
+class Peer:
+    """The replication progress of one follower or replica.
+
+    Replies to messages sent before the latest probe update only `acked` and the lease.
+
+    Attributes:
+        member: The follower, or None for a replica.
+        next: The ordinal of the next piece to send.
+        next_place: The position before that piece.
+        acked: The peer holds all pieces below this ordinal. A follower has also synced them.
+        numbers_from: The message number of the latest probe.
+        refuses: The peer does not know the database, or has discarded its log.
+        low: The peer reports low disk space.
+        full: The peer rejected a message for lack of space. It gets no pieces until it reports free space.
+        clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
+        reached: A position before the window that the peer acknowledged on this connection.
+        agreed: The start of the window when the latest catch-up read was requested. The source's log matches the
+            leader's up to there, even if the window has moved since.
+        conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
+            probed.
+    """
+
+    def __init__(self, peer_id: str, member: Member | None, place: Bookmark, now: float) -> None:
+        self.id, self.member = peer_id, member
+        self.next_place = place
+        self.state = State.AWAY
+        self.next = 0
+        self.acked = -1
+        self.clock_us: int | None = None
+        self.numbers_from = 0
+        self.heard_at = now
+        self.acknowledged_send = float("-inf")
+        self.place: Bookmark | None = None
+        self.sent: Bookmark | None = None
+        self._sent_at = float("-inf")
+        self._inflight: deque[tuple[int, int, float]] = deque()
+        self._inflight_bytes = 0
+        self._stalled = False
+        self.refuses = self.low = self.full = False
+        self.reached: Bookmark | None = None
+        self.agreed = place
+        self.conflict: Bookmark | None = None
+
+    @property
+    def connected(self) -> bool:
+        """Whether messages can reach it."""
+        return self.state is not State.AWAY
+
+    def has_room(self, inflight_bytes: int) -> bool:
+        """Whether more may be on its way, of which so many bytes may be; one piece always may."""
+        return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.full
+
+    def expects(self, number: int) -> bool:
+        """Whether an answer to this message is to what was sent since the newest probe."""
+        return self.connected and number >= self.numbers_from
+
+    def answers(self, now: float) -> bool:
+        """Whether it has answered lately. The answers of an isolated follower do not count."""
+        return now - self.heard_at < PEER_SILENCE_SECONDS and self.conflict is None
+
+    def is_stuck(self, now: float) -> bool:
+        """Whether what was sent is overdue."""
+        since = self._inflight[0][2] if self._inflight else now
+        if self.state in (State.CATCHING_UP, State.PROBING):
+            since = self._sent_at
+        return self.connected and now - max(since, self.heard_at) > 4 * RETRY_SECONDS
+
+    def wants_heartbeat(self, now: float) -> bool:
+        """Whether it has been sent nothing for a while; one that is full and behind would be sent nothing else."""
+        idle = self.state is State.STREAMING or (self.full and self.state is State.CATCHING_UP)
+        return idle and now - self._sent_at >= HEARTBEAT_SECONDS
+
+    def wants_fetch(self) -> bool:
+        """Whether a read for it came to nothing and should be tried again."""
+        return self.state is State.CATCHING_UP and self._stalled and not self.full
+
+    def disconnect(self) -> None:
+        """Nothing that was on its way will be answered, and one that starts anew cuts off half an entry."""
+        self.reached = None
+        self._reset(State.AWAY)
+
+    def probe(self, end: int, place: Bookmark, number: int, now: float) -> None:
+        """From `number` on, ask whether it holds everything below ordinal `end`, up to `place`."""
+        self._reset(State.PROBING)
+        self.next, self.next_place = end, place
+        self.numbers_from, self._sent_at = number, now
+
+    def stream_from(self, ordinal: int, place: Bookmark) -> None:
+        """It holds everything below `ordinal`, which ends at `place`: go on from there."""
+        self.state, self.next, self.next_place = State.STREAMING, ordinal, place
+        self.place = self.sent = None
+
+    def catch_up(self, after: Bookmark, now: float) -> None:
+        """What follows `after` is being read for it."""
+        self._reset(State.CATCHING_UP)
+        self.place, self._sent_at = after, now
+
+    def isolate(self, confirmed: Bookmark) -> None:
+        """Stop sending entries to a follower that has confirmed another history, and stop reading from it."""
+        self._reset(State.PROBING if self.connected else State.AWAY)
+        self.conflict, self.acked = confirmed, -1
+
+    def stall(self) -> None:
+        """The read came to nothing; the next tick tries again."""
+        self._stalled = True
+
+    def sends(self, number: int, size: int, now: float) -> None:
+        """A message leaves that carries `size` bytes."""
+        self._inflight.append((number, size, now))
+        self._inflight_bytes += size
+        self._sent_at = now
+
+    def sends_fetched(self, number: int, place: Bookmark, now: float) -> None:
+        """What was read for it leaves."""
+        self.sent, self.numbers_from, self._sent_at = place, number, now
+
+    def acknowledge(
+        self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
+    ) -> None:
+        """It answered message `number`, so it has answered all before (a connection keeps their order).
+
+        leased: by that message it renewed its lease; room: its disk has room; wall_us: see `Appended`.
+        """
+        self.heard_at, self.refuses = now, False
+        self.low, self.full = not room, self.full and not room
+        while self._inflight and self._inflight[0][0] <= number:
+            answered, size, sent_at = self._inflight.popleft()
+            self._inflight_bytes -= size
+            if answered == number and leased:
+                self.acknowledged_send = max(self.acknowledged_send, sent_at)
+            if answered == number and wall_us and now - sent_at < CLOCK_SECONDS / 2:
+                self.clock_us = wall_us - int(sent_at * 1e6)
+
+    def fill(self, now: float) -> None:
+        """It refused something because its disk is full."""
+        self.heard(now)
+        self.low = self.full = True
+
+    def heard(self, now: float) -> None:
+        """It answered something."""
+        self.heard_at, self.refuses = now, False
+
+    def _reset(self, state: State) -> None:
+        self.state = state
+        self._inflight.clear()
+        self._inflight_bytes = 0
+        self._stalled = False
+        self.place = self.sent = None

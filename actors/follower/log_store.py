@@ -1,0 +1,332 @@
+"""The logs of all databases in one follower's journal, with group commit.
+
+`FollowerLog` decides what a request changes, and the change is written immediately. The journal is synced once per
+iteration of the event loop. Replies are sent after that sync.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import cast
+
+import msgspec
+
+from raylite.actors import threads
+from raylite.actors.core import follower as core
+from raylite.actors.core import messages as m
+from raylite.actors.core.history import History
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreDropped, StoreGaveUp, StorePiece
+from raylite.actors.core.log_index import LogIndex
+from raylite.actors.follower.checkpoint import Checkpoint, first_needed, keep_deleted
+from raylite.actors.follower.journal import SMALL_BYTES, Journal
+from raylite.actors.follower.records import HEAD_BYTES, PLACE_BYTES, Record, StoreJoined
+from raylite.actors.machine import boottime, token_hex, wall_us
+from raylite.actors.service import Hold
+from raylite.actors.stream.codec import Payload, to_failure
+from raylite.actors.stream.connection import Cork, Later
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.errors import (
+    Corrupt,
+    Error,
+    StorageFailed,
+    StorageFull,
+)
+
+Crash = Callable[[BaseException], None]
+"""Ends this process: only its next start can tell what the disk holds."""
+_ANSWERS = (core.Reply, core.Load, core.Search)
+_RECORDS = 4
+"""A request makes at most so many records beside its pieces."""
+
+
+class StoredLogs:
+    """All logs in one journal.
+
+    Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
+    lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
+
+    Attributes:
+        full: The latest out-of-space error, or None once there is space again.
+        conflicts: The commit positions of the logs that `leave` has kept, by database.
+    """
+
+    def __init__(self, journal: Journal, hold: Hold, crash: Crash, cork: Cork) -> None:
+        """Whatever the journal recovered is durable."""
+        self.full: Error | None = None
+        self.journal, self._hold, self._crash, self._cork = journal, hold, crash, cork
+        self._logs = {
+            database: core.FollowerLog(
+                database,
+                found.incarnation,
+                found.held,
+                promised=found.promised,
+                gave_up=found.gave_up,
+                recovered=True,
+                started=boottime(),
+            )
+            for database, found in journal.recovered.items()
+            if (found.incarnation or found.gave_up) and not found.dropped
+        }
+        self._deleted = {one: keep_deleted(one) for one, found in journal.recovered.items() if found.dropped}
+        journal.recovered.clear()
+        self.conflicts: dict[str, Bookmark] = {}
+        self._waiting: set[str] = set()
+        self._replies: list[tuple[Later[Payload], Payload]] = []
+        self._loop = asyncio.get_running_loop()
+        self._committing = self._wrote = False
+        self._reached, self._trimmed = journal.newest, True
+        self._discard_at = self._prepare_at = 0.0
+        self._searching = asyncio.Lock()
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the journal's next segment is reserved."""
+        return self.journal.has_room
+
+    @property
+    def held(self) -> int:
+        """How many databases have a log here."""
+        return len(self._logs)
+
+    @property
+    def damaged(self) -> list[str]:
+        """Databases whose logs were damaged and are given up, by id."""
+        return [database for database, log in self._logs.items() if log.gave_up]
+
+    def missed(self, now: float, seconds: float) -> list[str]:
+        """Databases whose primaries were heard, and are missed for so long, by id."""
+        return [name for name, log in self._logs.items() if log.missed_seconds(now) >= seconds]
+
+    def unled(self, now: float, seconds: float) -> list[str]:
+        """Databases for whose logs older segments stay, though no leader was heard for so long: by id, oldest first.
+
+        Before them those whose logs are given up.
+        """
+        older = [
+            (segment, database)
+            for database, log in self._logs.items()
+            if (segment := 0 if log.gave_up else log.held.oldest) is not None
+            and log.unled_seconds(now) >= seconds
+            and database not in self.conflicts
+        ]
+        return [database for segment, database in sorted(older) if segment < self.journal.newest]
+
+    def leave(self, database: str, history: History | None = None) -> None:
+        """Lets go of a log that counts no more: this follower has just joined, as another incarnation.
+
+        A log with confirmed entries that the database's `history` lacks is kept instead.
+        """
+        log = self._logs[database]
+        if history is not None and log.conflicts_with(history):
+            self.conflicts[database] = log.confirmed
+            return
+        self.journal.reserve(SMALL_BYTES)
+        self._join(database)
+
+    def check(self, payload: m.Check) -> m.Lacking:
+        """Which of these databases have no log here, or another incarnation's; this takes no disk."""
+        held = {name: log.incarnation for name, log in self._logs.items() if not log.gave_up}
+        return m.Lacking("", tuple(name for name, one in payload.holdings if held.get(name) != one))
+
+    def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
+        """The answer to a relay message, once what it vouches for is durable; raises `StorageFailed`."""
+        log = self._logs.get(payload.database)
+        reply: Later[Payload] = Later(loop=self._loop)
+        if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
+            self._answer(reply, self._without_log(payload))  # that it is deleted may just have been written
+            return reply
+        try:
+            self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Trim))
+            if log is None and not self.journal.has_room:
+                return to_failure(
+                    self.full
+                    or StorageFull(
+                        "the follower's disk",
+                        "there is no space for another segment file of the follower's journal",
+                    )
+                )
+            if log is None or (isinstance(payload, m.Join) and log.joins_anew(payload)):
+                self._answer(reply, self._join(payload.database))
+            else:
+                log.has_room, log.wall_us = self.journal.has_room, wall_us()
+                self._carry_out(log, log.receive(payload, reply, boottime()))
+                if isinstance(payload, m.Promise) and log.waits:
+                    self._waiting.add(log.database)
+        except StorageFull as error:
+            self.full = error
+            return core.refusal_for_room(payload) or to_failure(error)
+        except StorageFailed as error:
+            self._crash(error)
+            raise
+        return reply
+
+    def _without_log(self, payload: m.ToFollower) -> Payload:
+        if isinstance(payload, m.Drop):
+            return m.Dropped(payload.database)
+        is_deleted = payload.database in self._deleted
+        return m.Unknown(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
+
+    def tick(self, now: float) -> None:
+        """Answers promises that waited for a lease, and keeps the journal tidy; raises `StorageFailed`."""
+        for database in sorted(self._waiting):
+            log = self._logs[database]
+            with suppress(StorageFull):  # it waits on
+                self.journal.reserve(SMALL_BYTES)
+                log.wall_us = wall_us()
+                self._carry_out(log, log.tick(now))
+            if not log.waits:
+                self._waiting.discard(database)
+        if not self._wrote:
+            self.journal.mark()
+        self._wrote = False
+        if self.journal.newest > self._reached:
+            self._reached = self.journal.newest
+            for log in self._logs.values():
+                log.held.forget(self._reached - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+        if self.journal.has_room or now >= self._prepare_at:
+            self.journal.prepare()
+            self._prepare_at = now + limits.JOURNAL_ROOM_SECONDS
+            self.full = None if self.journal.has_room else self.full
+        if self._trimmed and now >= self._discard_at:
+            self._trimmed, self._discard_at = False, now + limits.JOURNAL_DISCARD_SECONDS
+            self._discard()
+
+    def _discard(self) -> None:
+        """Gives back segments that nobody needs."""
+        first = first_needed(self._logs.values(), self.journal.newest)
+        if first > self.journal.oldest:
+            if self.journal.unsynced:
+                self.journal.sync()  # it must not say more than the segments that are left
+            try:
+                self.journal.discard(Checkpoint.of(self._logs.values(), first, self._deleted.values()))
+            except StorageFull:
+                self._trimmed = True  # it is tried again with what is held then
+
+    def close(self) -> None:
+        """Stores and answers what waits, and closes the journal."""
+        self._commit()
+        self.journal.close()
+
+    def _join(self, database: str) -> m.Joined:
+        """Makes an incarnation and an empty log. Of one that was there before nothing answers any more."""
+        incarnation = token_hex(8)
+        self.conflicts.pop(database, None)
+        (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
+        held = HeldLog(LogIndex(origin(database), None), joined_in=location.segment)
+        self._logs[database] = core.FollowerLog(database, incarnation, held, started=boottime())
+        self._trimmed = True
+        return m.Joined(database, incarnation)
+
+    def _carry_out(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
+        """Stores what a request has changed in its log, and answers once that is durable."""
+        records = [Record(log.database, one) for one in effects if not isinstance(one, _ANSWERS)]
+        if records:
+            self._wrote = True
+            try:
+                locations = self.journal.write(records)
+            except StorageFull as error:
+                if any(not isinstance(record.change, StoreConfirmed) for record in records):
+                    self._crash(error)  # more than was reserved: our bug, and nothing to vouch for
+                    raise
+                records, locations = [], []  # a lower mark is as true
+            for record, location in zip(records, locations, strict=True):
+                if isinstance(record.change, StorePiece):
+                    log.held.index.locations.append(location)
+                elif isinstance(record.change, StoreBase):
+                    log.held.begins_in, self._trimmed = location.segment, True
+                elif isinstance(record.change, StoreDropped | StoreGaveUp):
+                    self._trimmed = True
+                    self._let_go(log)
+        for effect in effects:  # after a write that failed nothing is answered
+            if isinstance(effect, core.Reply):
+                self._answer(cast("Later[Payload]", effect.to), effect.message)
+            elif isinstance(effect, core.Load):
+                self._hold(self._load(log, effect))
+            elif isinstance(effect, core.Search):
+                self._hold(self._search(log, effect))
+
+    def _let_go(self, log: core.FollowerLog) -> None:
+        """Of one that is deleted nothing is kept but that."""
+        if log.dropped:
+            del self._logs[log.database]
+            self.conflicts.pop(log.database, None)
+            self._waiting.discard(log.database)
+            self._deleted[log.database] = keep_deleted(log.database)
+
+    def _answer(self, reply: Later[Payload], message: Payload) -> None:
+        """Lets the reply leave once all that was written is synced: with all that comes in this turn."""
+        self._replies.append((reply, message))
+        if not self._committing:
+            self._committing = True
+            self._loop.call_soon(self._commit)
+
+    def _commit(self) -> None:
+        """Once the journal is broken nothing leaves: this process ends."""
+        replies, self._replies, self._committing = self._replies, [], False
+        try:
+            if self.journal.unsynced:
+                self.journal.sync()
+        except StorageFailed as error:
+            self._crash(error)
+            return
+        for reply, message in replies:
+            reply.give(message)
+        self._cork.flush()
+
+    # Reading
+
+    async def _load(self, log: core.FollowerLog, effect: core.Load) -> None:
+        await self._read(log, effect, partial(self.journal.read_many, effect.locations))
+
+    async def _search(self, log: core.FollowerLog, effect: core.Search) -> None:
+        """Reads a part that was forgotten; one at a time, for that takes a segment's memory."""
+        async with self._searching:
+            part = log.held.part_behind(effect.after)
+            if part is None:
+                self._answer(cast("Later[Payload]", effect.to), log.missing(effect.after))
+                return
+            await self._read(
+                log,
+                effect,
+                partial(self.journal.read_older, log.database, part, effect.after, effect.limit),
+            )
+
+    async def _read(
+        self, log: core.FollowerLog, effect: core.Load | core.Search, read: Callable[[], list[bytes] | None]
+    ) -> None:
+        """Answers with the pieces that `read` returns."""
+        try:
+            pieces = await threads.run(read)
+        except Corrupt as error:
+            is_held = effect.after == log.base or effect.after.sequence > log.base.sequence
+            if is_held and not (log.dropped or log.gave_up):
+                self._crash(error)
+                return
+            pieces = None  # it was trimmed meanwhile
+        answer = (
+            log.missing(effect.after)
+            if pieces is None
+            else m.Pieces(log.database, effect.after, pieces, effect.tail, effect.confirmed)
+        )
+        self._answer(cast("Later[Payload]", effect.to), answer)
+
+
+def _most_bytes(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
+    """No more than this is written for a request, but for a confirmed mark that comes alone."""
+    record = HEAD_BYTES + len(payload.database.encode()) + PLACE_BYTES
+    match payload:
+        case m.Append() if payload.pieces or (log and payload.epoch > log.allegiance.promised):
+            return record * (_RECORDS + len(payload.pieces)) + sum(map(len, payload.pieces))
+        case m.Append() | m.Inspect() | m.Read():
+            return 0
+        case m.Found() | m.Rebase():
+            return record * _RECORDS + len(msgspec.msgpack.encode(payload))
+        case m.Trim() if log:
+            return record * _RECORDS + 2 * len(msgspec.msgpack.encode((log.index.members, log.index.epochs)))
+        case _:
+            return record * _RECORDS

@@ -1,0 +1,263 @@
+"""The encoding of journal records. A record is one change to one database's log.
+
+Layout, big-endian (docs/internals/formats.md):
+
+- magic, the segment's salt, version, kind, length of the database id
+- length and checksum of the payload
+- number of databases in the segment so far, including this one
+- offset up to which the segment was synced when the record was written
+- checksum of the fields above, the id and the record's offset
+- id, payload
+
+Checksums use zlib's CRC-32, which detects every single-bit error and every burst of up to 32 bits. It takes 2
+microseconds per page and needs no dependency. The log's digest verifies pieces end to end. The salt is random, so that
+blocks of an older segment, or a page that contains a copy of a journal, are never mistaken for a record.
+"""
+
+from __future__ import annotations
+
+import enum
+import struct
+import zlib
+
+import msgspec
+
+from raylite.actors.core.log_effects import (
+    StoreBase,
+    StoreConfirmed,
+    StoreCut,
+    StoreDropped,
+    StoreFounded,
+    StoreGaveUp,
+    StorePiece,
+    StorePromise,
+)
+from raylite.actors.core.log_index import Base, Location
+from raylite.actors.core.piece import check_version, decode_members, encode_members
+from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.errors import Corrupt
+from raylite.policies.versions import check_stored, unknown_format
+
+VERSION = 1
+MAGIC = b"RLJR"
+SALT_BYTES = 8
+_FIXED = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
+CHECKSUM = struct.Struct(">I")
+_EPOCH = struct.Struct(">Q")
+PLACE_BYTES = PACKED_BYTES
+HEAD_BYTES = _FIXED.size + CHECKSUM.size
+ID_BYTES = 255
+
+
+class StoreJoined(msgspec.Struct, frozen=True):
+    """Record that this follower joined the database as `incarnation`, with an empty log."""
+
+    incarnation: str
+
+
+Change = (
+    StorePiece
+    | StoreConfirmed
+    | StorePromise
+    | StoreCut
+    | StoreFounded
+    | StoreBase
+    | StoreJoined
+    | StoreGaveUp
+    | StoreDropped
+)
+
+
+class Record(msgspec.Struct, frozen=True):
+    """One change to one database. `database` is its id, of at most 255 bytes."""
+
+    database: str
+    change: Change
+
+
+class Kind(enum.IntEnum):
+    """The type of a journal record."""
+
+    JOINED = 1
+    FOUNDED = 2
+    PROMISED = 3
+    PIECE = 4
+    CUT = 5
+    CONFIRMED = 6
+    GAVE_UP = 7
+    SYNCED = 8
+    REBASED = 9
+    DROPPED = 11
+
+
+_KINDS = frozenset(map(int, Kind))
+LAZY = frozenset((Kind.CONFIRMED, Kind.SYNCED))
+"""Kinds that nothing waits for: a log without them is as true."""
+
+
+class Parts(msgspec.Struct, frozen=True, gc=False):
+    """The fields of a record that do not depend on its position. The payload is `head` followed by `body`."""
+
+    kind: Kind
+    database: bytes
+    head: bytes = b""
+    body: bytes | memoryview = b""
+
+    @property
+    def size(self) -> int:
+        """Bytes of the whole record."""
+        return HEAD_BYTES + len(self.database) + len(self.head) + len(self.body)
+
+
+SYNCED = Parts(Kind.SYNCED, b"")
+
+
+class Head(msgspec.Struct, frozen=True, gc=False):
+    """A decoded record header with a valid checksum. `start`, `payload` and `end` are offsets in the segment."""
+
+    kind: int
+    database: str
+    checksum: int
+    databases: int
+    synced: int
+    start: int
+    payload: int
+    end: int
+
+
+def take_apart(record: Record) -> Parts:
+    """The record as bytes; the piece's own are not copied."""
+    database = record.database.encode()
+    if len(database) > ID_BYTES:
+        raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
+    match record.change:
+        case StorePiece(piece, encoded):
+            return Parts(Kind.PIECE, database, piece.place.pack(), encoded)
+        case StoreConfirmed(place):
+            return Parts(Kind.CONFIRMED, database, place.pack())
+        case StorePromise(epoch):
+            return Parts(Kind.PROMISED, database, _EPOCH.pack(epoch))
+        case StoreCut(place):
+            return Parts(Kind.CUT, database, place.pack())
+        case StoreFounded(members):
+            return Parts(Kind.FOUNDED, database, encode_members(members))
+        case StoreBase(base):
+            return Parts(Kind.REBASED, database, msgspec.msgpack.encode(base))
+        case StoreJoined(incarnation):
+            return Parts(Kind.JOINED, database, incarnation.encode())
+        case StoreGaveUp():
+            return Parts(Kind.GAVE_UP, database)
+        case StoreDropped():
+            return Parts(Kind.DROPPED, database)
+
+
+def check_readable(kind: int, payload: memoryview) -> None:
+    """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a piece version that is unknown."""
+    if kind not in _KINDS:
+        raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
+    if kind == Kind.PIECE:
+        check_version(payload[PLACE_BYTES:], "a log entry in a journal")
+
+
+def decode_change(kind: int, payload: memoryview) -> Change:
+    """The change in a payload, whatever its kind but PIECE; raises `Corrupt` if it is none."""
+    try:
+        match kind:
+            case Kind.CONFIRMED:
+                return StoreConfirmed(_only_place(payload))
+            case Kind.PROMISED:
+                return StorePromise(_EPOCH.unpack(payload)[0])
+            case Kind.CUT:
+                return StoreCut(_only_place(payload))
+            case Kind.FOUNDED:
+                return StoreFounded(decode_members(bytes(payload)))
+            case Kind.REBASED:
+                return StoreBase(msgspec.msgpack.decode(payload, type=Base))
+            case Kind.JOINED:
+                return StoreJoined(str(payload, "utf-8"))
+            case Kind.GAVE_UP if not payload:
+                return StoreGaveUp()
+            case Kind.DROPPED if not payload:
+                return StoreDropped()
+            case Kind.GAVE_UP | Kind.DROPPED:
+                raise ValueError(f"payload has {len(payload)} bytes, expected none")
+            case _:
+                raise Corrupt("a follower's journal", f"a record of kind {kind}", "unknown record kind")
+    except (struct.error, ValueError, RecursionError) as error:  # also text that is no UTF-8
+        raise Corrupt(
+            "a follower's journal", f"a record of kind {kind}", f"the record cannot be decoded: {error}"
+        ) from error
+
+
+def decode_place(payload: memoryview) -> Bookmark:
+    """The bookmark at the beginning of a payload; raises `Corrupt` if that is shorter."""
+    if len(payload) < PLACE_BYTES:
+        raise Corrupt(
+            "a follower's journal",
+            "a record's bookmark",
+            f"record is truncated: {len(payload)} bytes, expected {PLACE_BYTES}",
+        )
+    return Bookmark.unpack(payload[:PLACE_BYTES])
+
+
+def _only_place(payload: memoryview) -> Bookmark:
+    if len(payload) != PLACE_BYTES:
+        raise ValueError(f"bookmark has {len(payload)} bytes, expected {PLACE_BYTES}")
+    return decode_place(payload)
+
+
+class Encoder:
+    """Encodes consecutive records of one segment.
+
+    Each record's database is added to `databases`, even if the bytes are never written. The count can therefore be
+    too high, but never too low.
+    """
+
+    def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
+        self._segment, self._salt, self._synced, self._databases = segment, salt, synced, databases
+        self._buffers: list[bytes | memoryview] = []
+        self.end = offset
+
+    def add(self, parts: Parts) -> Location:
+        """Puts one more record at the end."""
+        if parts.database:
+            self._databases.add(parts.database)
+        checksum = zlib.crc32(parts.body, zlib.crc32(parts.head))
+        size = len(parts.head) + len(parts.body)
+        fixed = _FIXED.pack(
+            MAGIC, self._salt, VERSION, parts.kind, len(parts.database), size, checksum,
+            len(self._databases), self._synced,
+        )  # fmt: skip
+        location = Location(self._segment, self.end, HEAD_BYTES + len(parts.database) + size)
+        own = CHECKSUM.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end)))
+        self._buffers += (fixed, own, parts.database, parts.head, parts.body)
+        self.end += location.size
+        return location
+
+    def take(self, *, zeros: int = 0) -> bytes:
+        """All bytes, and as many zeros behind them."""
+        return b"".join((*self._buffers, bytes(zeros)))
+
+
+def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head | None:
+    """The head of the record at `index` of `data`, which is `offset` in its segment; None if there is no sound one.
+
+    Raises `UnsupportedVersion` if it is sound and of another version, for then nothing here can be judged.
+    """
+    if index + HEAD_BYTES > len(data):
+        return None
+    fixed = data[index : index + _FIXED.size]
+    magic, found, version, kind, id_size, size, checksum, databases, synced = _FIXED.unpack(fixed)
+    if magic != MAGIC or found != salt:
+        return None
+    database = data[index + HEAD_BYTES : index + HEAD_BYTES + id_size]
+    (own,) = CHECKSUM.unpack_from(data, index + _FIXED.size)
+    if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
+        return None
+    check_stored("a journal record", version, VERSION)
+    payload = offset + HEAD_BYTES + id_size
+    try:
+        name = str(database, "utf-8")
+    except UnicodeDecodeError:
+        return None
+    return Head(kind, name, checksum, databases, synced, offset, payload, payload + size)
