@@ -126,7 +126,11 @@ class Queries:
     def __init__(self, name: str, leader: Leader, history: History) -> None:
         self.name = name
         self._leader, self._history = leader, history
-        self._gate: Gate[Waiting] = Gate(limits.WAITING_QUERIES)
+        # The read queue and the write queue hold WAITING_QUERIES each.
+        self._limit = 2 * limits.WAITING_QUERIES
+        # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
+        # query that has already run can no longer be rejected.
+        self._gate: Gate[Waiting] = Gate(self._limit + limits.WAITING_QUERIES)
         self.leased: list[Waiting] = []
         self._admitted = 0
         self._look_at = -math.inf
@@ -136,19 +140,30 @@ class Queries:
     # Before they run
 
     def admit(self, bookmark: Bookmark | None, now: float, *, goes_on: bool = False) -> None:
-        """Raises unless a query may run now: `NotPrimary`, `NoQuorum`, `Overloaded`, `BookmarkError`,
-        or `StorageFull` if not even a read could be answered.
+        """Admit a query or raise. Call `dismissed` once for each admitted query.
 
-        Whoever is admitted is to be `dismissed`, once. goes_on: others wait for what it ends.
+        Args:
+            bookmark: The state that the query must see, if any.
+            now: The current time.
+            goes_on: The query continues an open transaction. It may use reserved capacity, because the queries that
+                fill the limit may be waiting for that transaction to end.
+
+        Raises:
+            NotPrimary: This primary has stopped or may have been replaced.
+            NoQuorum: Too few followers respond.
+            Overloaded: Too many queries are in flight.
+            BookmarkError: The bookmark is not in this database's history.
+            StorageFull: The followers cannot store the pending entries, so even a read could not be answered.
         """
         if self._over:
             raise self._not_primary()
         if now >= self._look_at or self._leader.lacks_room:
             self._look(now)
-        if self._admitted >= limits.WAITING_QUERIES and not goes_on:
+        limit = self._gate.bound if goes_on else self._limit
+        if self._admitted >= limit:
             raise Overloaded(
-                f"database {self.name!r} has reached its limit of {limits.WAITING_QUERIES:,} queries in flight",
-                limits.WAITING_QUERIES,
+                f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
+                limit,
             )
         if bookmark is not None:
             self._check_bookmark(bookmark, now)
