@@ -17,8 +17,8 @@ from raylite.actors.core.log_effects import Store, StoreDropped, StoreGaveUp, St
 from raylite.actors.core.log_index import Location, LogIndex
 from raylite.actors.core.piece import Piece, check_end, describe_all
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import LEASE_SECONDS
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -83,10 +83,11 @@ class FollowerLog:
         dropped: bool = False,
         recovered: bool = False,
         started: float,
+        lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
         self.database, self.incarnation, self.held = database, incarnation, held
         self.gave_up, self.dropped = gave_up, dropped
-        self.allegiance = Allegiance(promised, started)
+        self.allegiance = Allegiance(promised, started, lease_seconds)
         self.has_room = True
         self.wall_us = 0
         self._joined_at = started
@@ -333,14 +334,17 @@ class Allegiance:
     Invariants: `promised` never falls; no promise may be answered while a lease given to another directory runs.
     """
 
-    def __init__(self, promised: int, started: float) -> None:
+    def __init__(
+        self, promised: int, started: float, lease_seconds: float = DEFAULT_CONFIG.lease_seconds
+    ) -> None:
+        self._grant_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised = promised
         self._lease = self._lease_at_start(started)
         self.waiting: list[Asked] = []
 
     def _lease_at_start(self, started: float) -> Lease:
-        """Whoever was promised something before this start may hold a lease that is forgotten here."""
-        return Lease(self.promised, "", started + LEASE_SECONDS if self.promised else started)
+        """Cover a lease granted before this start. A primary relies on no more than the minimum lease."""
+        return Lease(self.promised, "", started + m.MIN_LEASE_SECONDS if self.promised else started)
 
     def promise(self, epoch: int) -> list[Store]:
         """From now on no lower epoch than this, which is higher than all before, is accepted."""
@@ -367,7 +371,7 @@ class Allegiance:
         """Whether the lease runs anew; the leader is told, since it counts on what it believes to have."""
         if self.waiting:
             return False
-        self._lease = Lease(epoch, directory, now + LEASE_SECONDS)
+        self._lease = Lease(epoch, directory, now + self._grant_seconds)
         return True
 
     def release(self, epoch: int, now: float) -> None:

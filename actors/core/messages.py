@@ -12,6 +12,13 @@ from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 
+MIN_LEASE_SECONDS = 2.0
+"""The lease that every follower grants at least, and the only lease that a primary relies on.
+
+This is part of the protocol and not a setting. It keeps reads safe when processes have different `lease_seconds`, and
+when a follower restarts with a lower value. Changing it requires a new protocol version.
+"""
+
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Base of all relay messages. database: its id."""

@@ -26,8 +26,8 @@ from raylite.actors.core.leader import Leader, Propose
 from raylite.actors.core.piece import Piece
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds
-from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     NotPrimary,
 )
@@ -71,10 +71,12 @@ class PrimaryCore:
         *,
         jitter: float,
         bounds: Bounds = DEFAULT_BOUNDS,
+        lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
         self.database, self.name, self.directory = database, name, directory
         self.phase = Phase.TAKING_OVER
         self._bounds = bounds
+        self._lease_seconds = lease_seconds
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
         self.history: History | None = None
@@ -218,7 +220,7 @@ class PrimaryCore:
             self._stranded_at = math.inf
         else:
             self._stranded_at = min(self._stranded_at, now)
-        return now - self._stranded_at >= 2 * limits.LEASE_SECONDS
+        return now - self._stranded_at >= 2 * self._lease_seconds
 
     def stop(self) -> Sequence[Effect]:
         """Ends the reign: whoever waits is told that the outcome is unknown, or to ask again."""
@@ -242,7 +244,9 @@ class PrimaryCore:
         return mark if is_newest and is_lacking else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
-        return take.Takeover(self.database, members, self.directory, jitter=jitter)
+        return take.Takeover(
+            self.database, members, self.directory, jitter=jitter, lease_seconds=self._lease_seconds
+        )
 
     def _make_leader(self, adopted: take.Adopted, now: float) -> lead.Leader:
         return lead.Leader(self.database, adopted, now, self._bounds)

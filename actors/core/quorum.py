@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from raylite.actors.core.messages import MIN_LEASE_SECONDS
 from raylite.actors.core.progress import Peer, peer_of
 from raylite.actors.core.window import Window
 from raylite.policies import limits
@@ -52,8 +53,8 @@ class Voters:
         return self._followers[member].acked
 
     def leased_until(self) -> float:
-        """When the lease ends that a quorum has renewed by what it acknowledged."""
-        return agreed(self._deciding(), self._lease_start) + limits.LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
+        """Return the time until which a quorum is certain to reject a new primary, whatever its settings."""
+        return agreed(self._deciding(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
 
     def holding(self, ordinal: int) -> list[Member]:
         """The followers that have acknowledged everything below `ordinal`."""

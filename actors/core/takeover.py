@@ -11,7 +11,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import PROMISE_SECONDS, RETRY_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.limits import RETRY_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum, may_agree
 
 
@@ -63,7 +64,15 @@ class Takeover:
     `require` once there are such members; conflicting: followers that confirmed another history than the best log.
     """
 
-    def __init__(self, database: str, members: Members, directory: str, *, jitter: float) -> None:
+    def __init__(
+        self,
+        database: str,
+        members: Members,
+        directory: str,
+        *,
+        jitter: float,
+        lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
+    ) -> None:
         """`jitter`, 0 to 1, keeps two that take over at once from refusing each other for ever.
 
         The first refusal only tells which epochs there were, so the next attempt follows at once.
@@ -76,6 +85,8 @@ class Takeover:
         self._highest = 0
         self._number = 0
         self._jitter = jitter
+        # A follower defers its answer until the old lease expires, so asking again sooner is useless.
+        self._ask_interval_seconds = 2 * lease_seconds
         self._first = True
         self._next_attempt = 0.0
         self._next_ask = 0.0
@@ -112,7 +123,7 @@ class Takeover:
             self._begin(now)
         if self.epoch <= self._highest or now < self._next_ask:
             return []
-        self._next_ask = now + PROMISE_SECONDS
+        self._next_ask = now + self._ask_interval_seconds
         return [self._ask(member) for member in self.members.everyone if member not in self.promises]
 
     def learn(self, members: Members) -> None:

@@ -40,7 +40,7 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings
 
 _FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
-TICK_SECONDS = limits.LEASE_SECONDS / 20
+TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
 class Follower(Service):
@@ -134,7 +134,13 @@ class Follower(Service):
         while self._logs is None:
             try:
                 journal = await self._open_journal(owner)
-                self._logs = StoredLogs(journal, self.hold, self.around.crash, self.cork)
+                self._logs = StoredLogs(
+                    journal,
+                    self.hold,
+                    self.around.crash,
+                    self.cork,
+                    lease_seconds=self.settings.config.lease_seconds,
+                )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
                 self._unopened = error
                 self._tried.set()
@@ -178,13 +184,14 @@ class Follower(Service):
         It may be the registry's own; then whoever cannot reach it replaces it (`Surroundings.report_silent`).
         """
         gone: set[str] = set()
+        lease_seconds = self.settings.config.lease_seconds
         while True:
-            await asyncio.sleep(limits.LEASE_SECONDS / 4)
-            missed = logs.missed(boottime(), limits.LEASE_SECONDS)
+            await asyncio.sleep(lease_seconds / 4)
+            missed = logs.missed(boottime(), lease_seconds)
             reported = [name for name in missed if name not in gone][: limits.REPORTED_DATABASES]
             if reported:
                 gone.update(await self.around.report_silent(reported))
-                await asyncio.sleep(limits.LEASE_SECONDS)
+                await asyncio.sleep(lease_seconds)
 
     async def _leave_others(self, logs: StoredLogs) -> None:
         """Lets go of databases that other followers hold by now.

@@ -30,6 +30,7 @@ from raylite.actors.stream.codec import Payload, to_failure
 from raylite.actors.stream.connection import Cork, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     Corrupt,
     Error,
@@ -55,10 +56,19 @@ class StoredLogs:
         conflicts: The commit positions of the logs that `leave` has kept, by database.
     """
 
-    def __init__(self, journal: Journal, hold: Hold, crash: Crash, cork: Cork) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        hold: Hold,
+        crash: Crash,
+        cork: Cork,
+        *,
+        lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
+    ) -> None:
         """Whatever the journal recovered is durable."""
         self.full: Error | None = None
         self.journal, self._hold, self._crash, self._cork = journal, hold, crash, cork
+        self._lease_seconds = lease_seconds
         self._logs = {
             database: core.FollowerLog(
                 database,
@@ -68,6 +78,7 @@ class StoredLogs:
                 gave_up=found.gave_up,
                 recovered=True,
                 started=boottime(),
+                lease_seconds=lease_seconds,
             )
             for database, found in journal.recovered.items()
             if (found.incarnation or found.gave_up) and not found.dropped
@@ -218,7 +229,9 @@ class StoredLogs:
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
         held = HeldLog(LogIndex(origin(database), None), joined_in=location.segment)
-        self._logs[database] = core.FollowerLog(database, incarnation, held, started=boottime())
+        self._logs[database] = core.FollowerLog(
+            database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
+        )
         self._trimmed = True
         return m.Joined(database, incarnation)
 

@@ -17,7 +17,7 @@ from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreGaveUp
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.limits import LEASE_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
 
 Answer = Callable[[m.FromFollower], None]
 
@@ -127,14 +127,14 @@ class FollowerProcess(Process):
         """Production ticks all the time; only a waiting promise makes a tick do something."""
         self._promises += 1
         if self._promises == 1:
-            self.after(LEASE_SECONDS / 20, self._tick)
+            self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
 
     def _tick(self) -> None:
         assert self.log is not None, "a promise waits in a log"
         if self.disk.full is not Full.ALL:
             self.carry_out(self.log.tick(self.now()), 0)
         if self.log.waits:  # for a lease, or for room on the disk
-            self.after(LEASE_SECONDS / 20, self._tick)
+            self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
         else:
             self._promises = 0
 

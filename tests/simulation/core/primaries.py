@@ -29,6 +29,7 @@ from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Ask
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Members
 
@@ -206,7 +207,7 @@ class Primary(Process):
         self.outgoing.link(self.core.contacts)
         self.carry_out(self.core.tick(self.now()))
         self._check_deadlines()
-        self.after(limits.LEASE_SECONDS / 20, self._tick)
+        self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
 
     def carry_out(self, effects: Sequence[core.Effect]) -> None:
         """Effects, in order."""

@@ -19,8 +19,9 @@ from tests.simulation.core.world import Action, Process
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.limits import BOOKMARK_WAIT_SECONDS, LEASE_SECONDS
+from raylite.policies.limits import BOOKMARK_WAIT_SECONDS
 
 CHECKPOINTS = 0.03
 """Share of publications after which the WAL is checkpointed."""
@@ -52,7 +53,7 @@ class Replica(Process):
         self._busy = self._held_up = False
         self._heard_at: float | None = None
         self._link = Link(around.network, self, around.primary, self._up, self._down)
-        self.every(LEASE_SECONDS / 4, self._miss)
+        self.every(DEFAULT_CONFIG.lease_seconds / 4, self._miss)
 
     # Queries
 
@@ -189,6 +190,6 @@ class Replica(Process):
 
     def _miss(self) -> None:
         """Tells the registry when a primary that was heard before is silent for two leases."""
-        if self._heard_at is not None and self.now() - self._heard_at > 2 * LEASE_SECONDS:
+        if self._heard_at is not None and self.now() - self._heard_at > 2 * DEFAULT_CONFIG.lease_seconds:
             self._heard_at = self.now()
             self.around.report_missing()

@@ -20,7 +20,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.sending import Bounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS, REPLACE_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.limits import FOLLOWERS, REPLACE_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 DATABASE = "simulated"
@@ -241,7 +242,7 @@ class System:
         """What Ray does: a dead primary is started anew."""
         if not self.newest.alive:
             self.world.after(self.world.random.uniform(0.05, 0.5), self._revive)
-        self.world.after(LEASE_SECONDS / 4, self._watch)
+        self.world.after(DEFAULT_CONFIG.lease_seconds / 4, self._watch)
 
     def _revive(self) -> None:
         if not self.newest.alive:

@@ -13,7 +13,7 @@ from raylite.actors.core.log_effects import StoreConfirmed, StoreCut, StoreGaveU
 from raylite.actors.core.log_index import Base, LogIndex
 from raylite.actors.core.piece import Piece, describe
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.limits import LEASE_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
 
 MEMBERS = members_of("a,b,c")
 START = origin(DATABASE)
@@ -161,7 +161,7 @@ def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) 
         for effect in [*log.receive(message, message, now), *log.tick(now)]:
             match effect:
                 case core.Reply(to=m.Append() as asked, message=m.Appended(leased=True)):
-                    until, holder, epoch = now + LEASE_SECONDS, asked.directory, asked.epoch
+                    until, holder, epoch = now + DEFAULT_CONFIG.lease_seconds, asked.directory, asked.epoch
                 case core.Reply(to=m.Append() as asked, message=m.Mismatch()) if asked.epoch > epoch:
                     until, epoch = now, asked.epoch
                 case core.Reply(to=m.Promise() as asked, message=m.Promised()):
@@ -186,6 +186,6 @@ def test_a_leader_is_missed_when_the_lease_that_it_was_given_is_over_and_was_not
     beat = m.Append(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
     log.receive(beat, None, 10.0)
     assert log.missed_seconds(11.0) == 0.0
-    assert log.missed_seconds(13.0 + LEASE_SECONDS) == 3.0
+    assert log.missed_seconds(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
     log.receive(m.Release(DATABASE, "a.1", 1), None, 15.0)
     assert log.missed_seconds(100.0) == 0.0

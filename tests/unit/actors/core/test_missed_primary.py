@@ -9,7 +9,7 @@ from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import origin
-from raylite.policies.limits import LEASE_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.quorum import Member, Members
 
 PLACE = origin("db")
@@ -29,10 +29,12 @@ def hear(log: FollowerLog, epoch: int, now: float) -> None:
 def test_a_primary_is_missed_from_the_end_of_its_lease_on() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    assert log.missed_seconds(10.0 + LEASE_SECONDS) == 0
-    assert log.missed_seconds(10.0 + 2 * LEASE_SECONDS) == pytest.approx(LEASE_SECONDS)
+    assert log.missed_seconds(10.0 + DEFAULT_CONFIG.lease_seconds) == 0
+    assert log.missed_seconds(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) == pytest.approx(
+        DEFAULT_CONFIG.lease_seconds
+    )
     hear(log, 1, 20.0)
-    assert log.missed_seconds(20.0 + LEASE_SECONDS) == 0
+    assert log.missed_seconds(20.0 + DEFAULT_CONFIG.lease_seconds) == 0
 
 
 @pytest.mark.parametrize("promised", [0, 3])
@@ -50,7 +52,7 @@ def test_whoever_released_his_lease_is_not_missed() -> None:
 def test_a_successor_that_never_came_is_missed_like_the_one_before() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    log.receive(m.Promise("db", "mine", 1, 2, "another"), None, 10.0 + LEASE_SECONDS)
-    assert log.missed_seconds(10.0 + 2 * LEASE_SECONDS) > 0
+    log.receive(m.Promise("db", "mine", 1, 2, "another"), None, 10.0 + DEFAULT_CONFIG.lease_seconds)
+    assert log.missed_seconds(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) > 0
     hear(log, 2, 20.0)
-    assert log.missed_seconds(20.0 + LEASE_SECONDS) == 0
+    assert log.missed_seconds(20.0 + DEFAULT_CONFIG.lease_seconds) == 0

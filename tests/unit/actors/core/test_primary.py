@@ -7,12 +7,13 @@ import pytest
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.gate import Waiting
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.sending import Ship
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import BookmarkError, NotPrimary, Overloaded
-from raylite.policies.limits import LEASE_DRIFT_SECONDS, LEASE_SECONDS, WAITING_QUERIES
+from raylite.policies.limits import LEASE_DRIFT_SECONDS, WAITING_QUERIES
 
 MEMBERS = members_of("a,b,c")
 A, B, C = (peer_of(member) for member in MEMBERS.everyone)
@@ -38,7 +39,7 @@ def reign(entries: Entries) -> PrimaryCore:
 def test_so_many_queries_run_or_wait_and_no_more_until_one_is_dismissed() -> None:
     core = reign(Entries())
     assert core.queries is not None
-    for _ in range(WAITING_QUERIES):
+    for _ in range(2 * WAITING_QUERIES):
         core.queries.admit(None, 0.0)
     with pytest.raises(Overloaded):
         core.queries.admit(None, 0.0)
@@ -50,7 +51,7 @@ def test_who_is_refused_takes_no_place() -> None:
     core = reign(Entries())
     core.stop()
     assert core.queries is not None
-    for _ in range(WAITING_QUERIES + 1):
+    for _ in range(2 * WAITING_QUERIES + 1):
         with pytest.raises(NotPrimary):
             core.queries.admit(None, 0.0)
 
@@ -116,7 +117,7 @@ def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_poss
     foreign = msgspec.structs.replace(origin("another"), epoch=7, sequence=7)
     with pytest.raises(BookmarkError):
         core.queries.admit(foreign, 0.0)
-    beyond_the_lease = LEASE_SECONDS - LEASE_DRIFT_SECONDS
+    beyond_the_lease = m.MIN_LEASE_SECONDS - LEASE_DRIFT_SECONDS
     for number, peer in enumerate((A, B), 3):
         core.received(peer, m.Mismatch(DATABASE, number, 1, foreign, origin(DATABASE)), beyond_the_lease)
     with pytest.raises(BookmarkError):
@@ -131,3 +132,18 @@ def test_promises_of_others_than_the_members_count_for_nothing() -> None:
         assert core.received(peer, m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0) == []
         assert core.connected("x/x.1", 0.0) == []
     assert core.phase is Phase.TAKING_OVER
+
+
+def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:
+    entries = Entries()
+    core = reign(entries)
+    assert core.queries is not None
+    assert core.confirmed is not None
+    (pending,) = entries.make(core.confirmed, ["1/2"])
+    core.committed([pending], 0.0)
+    for number in range(3 * WAITING_QUERIES):
+        core.queries.admit(None, 0.0, goes_on=number >= 2 * WAITING_QUERIES)
+        assert core.queries.finished(Waiting(number, pending.place, True, 30.0), 0.0) == []
+    with pytest.raises(Overloaded):
+        core.queries.admit(None, 0.0, goes_on=True)
+    assert len(core.queries.confirmed(pending.place, 0.0)) == 3 * WAITING_QUERIES

@@ -9,7 +9,8 @@ from tests.scenarios.names import member_of, members_of
 from raylite.actors.core import messages as m
 from raylite.actors.core.takeover import Adopted, Takeover
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.limits import PROMISE_SECONDS, RETRY_SECONDS
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.limits import RETRY_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 START = origin("db")
@@ -111,8 +112,8 @@ def test_who_has_not_answered_is_asked_again_and_not_before_a_promise_may_have_w
     takeover = Takeover("db", OLD, "directory", jitter=0.0)
     asked = takeover.tick(10.0)
     assert [ask.member for ask in asked] == list(OLD.everyone)
-    assert takeover.tick(10.0 + PROMISE_SECONDS - 0.01) == []
-    again = takeover.tick(10.0 + PROMISE_SECONDS)
+    assert takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds - 0.01) == []
+    again = takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds)
     assert [ask.member for ask in again] == list(OLD.everyone)
     assert {ask.message.number for ask in again}.isdisjoint(ask.message.number for ask in asked)
 

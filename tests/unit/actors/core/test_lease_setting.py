@@ -1,0 +1,79 @@
+"""The lease stays safe when processes have different `lease_seconds`."""
+
+from __future__ import annotations
+
+import pytest
+from tests.scenarios.names import DATABASE, members_of
+
+from raylite.actors.core import messages as m
+from raylite.actors.core.follower import FollowerLog, Reply
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_index import LogIndex
+from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.progress import peer_of
+from raylite.actors.core.sending import Ship
+from raylite.actors.core.takeover import Adopted
+from raylite.policies.bookmark import origin
+
+MEMBERS = members_of("a,b,c")
+START = origin(DATABASE)
+
+
+def follower(lease_seconds: float, *, promised: int = 0, started: float = 0.0) -> FollowerLog:
+    held = HeldLog(LogIndex(START, MEMBERS))
+    return FollowerLog(DATABASE, "i", held, promised=promised, started=started, lease_seconds=lease_seconds)
+
+
+def heartbeat(number: int) -> m.Append:
+    return m.Append(DATABASE, "i", number, 1, "old", START, [], START, START)
+
+
+def promise_time(log: FollowerLog, now: float) -> float:
+    """Ask for a promise as a new primary, and return when the follower gives it."""
+    effects = log.receive(m.Promise(DATABASE, "i", 1, 2, "new"), None, now)
+    while not effects:
+        now += 1 / 16
+        effects = log.tick(now)
+    assert isinstance(effects[-1], Reply)
+    assert isinstance(effects[-1].message, m.Promised)
+    return now
+
+
+@pytest.mark.parametrize("primary_seconds", [2.0, 30.0])
+@pytest.mark.parametrize("follower_seconds", [0.5, 2.0, 30.0])
+@pytest.mark.parametrize("restart_seconds", [None, 2.0, 30.0])
+def test_primary_stops_reading_before_any_follower_promises(
+    primary_seconds: float, follower_seconds: float, restart_seconds: float | None
+) -> None:
+    core = PrimaryCore(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
+    core.begin(Adopted(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
+    logs = {peer_of(member): follower(follower_seconds) for member in MEMBERS.current}
+    for peer, log in logs.items():
+        (probe,) = core.connected(peer, 0.0)
+        assert isinstance(probe, Ship)
+        reply = log.receive(heartbeat(probe.number), None, 0.0)[-1]
+        assert isinstance(reply, Reply)
+        core.received(peer, reply.message, 0.0)
+    assert core.leader is not None
+    assert core.leader.may_answer(1.0)
+
+    for log in logs.values():
+        asked = log if restart_seconds is None else follower(restart_seconds, promised=log.promised)
+        assert not core.leader.may_answer(promise_time(asked, 0.0))
+
+
+def test_follower_defers_takeover_for_the_configured_lease() -> None:
+    log = follower(10.0)
+    log.receive(heartbeat(1), None, 5.0)
+    assert promise_time(log, 5.0) == 15.0
+
+
+def test_long_lease_does_not_delay_a_restart() -> None:
+    assert promise_time(follower(30.0, promised=1, started=5.0), 5.0) == 5.0 + m.MIN_LEASE_SECONDS
+
+
+def test_takeover_asks_again_after_two_configured_leases() -> None:
+    core = PrimaryCore(DATABASE, "shop", MEMBERS, "new", jitter=0.0, lease_seconds=10.0)
+    assert core.tick(0.0)
+    assert not core.tick(19.9)
+    assert core.tick(20.0)
