@@ -17,7 +17,8 @@ from raylite.actors.stream.codec import to_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
-from raylite.policies.query import Answer, Failure, Query, Texts, without_literals
+from raylite.policies.fingerprints import without_literals
+from raylite.policies.query import Answer, Failure, Query, Texts
 from raylite.policies.status import ActorStatus, Tally, Work
 from raylite.policies.system import database_of
 

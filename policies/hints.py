@@ -8,9 +8,9 @@ from functools import lru_cache
 from typing import Final
 
 from raylite.policies import limits
+from raylite.policies.fingerprints import fingerprint
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Mode, Query, Rows, Statement
-from raylite.policies.query import form as fingerprint
 from raylite.policies.sql_tokens import main_keyword
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH)

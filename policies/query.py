@@ -1,46 +1,46 @@
-"""Queries and answers as they travel between router, primary and replica, and what routers learn from them.
-
-SQLite would misread or choke on some queries, which it must not even see (`check`): a NUL ends SQL text early and
-hides what follows it from SQLite's text functions; lone surrogates have no UTF-8; integers past 64 bits have no SQLite
-type. A NaN is stored as NULL, as SQLite does. D1 takes a NUL in a value.
-
-Nothing but the text of its statements tells a read whose answer was lost from a write: so `Learned` remembers texts.
-"""
+"""The wire types of queries and their responses."""
 
 from __future__ import annotations
 
 import enum
-import re
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.errors import Invalid, LimitExceeded, ParameterError, StatementError
+from raylite.policies.fingerprints import fingerprint
+from raylite.policies.lru import SqlCache
 
 if TYPE_CHECKING:
     Value = None | int | float | str | bytes
 else:
-    Value = Any  # msgspec has no union of text and bytes: it reads anything, and `check_values` judges that
+    Value = Any  # msgspec cannot decode a union of str and bytes, so `check_values` checks the types.
 
 
 _VALUES: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def check_values(rows: Iterable[Iterable[object]]) -> None:
-    """Raises TypeError if one of these is none of SQLite's values."""
+    """Raise TypeError if a value has a type that SQLite does not support."""
     if not _VALUES.issuperset(map(type, chain.from_iterable(rows))):
         raise TypeError("a value has a type that SQLite does not support")
 
 
 class Mode(enum.StrEnum):
-    """RUN: one statement; BATCH: statements in one transaction; MANY: one statement with many rows of values, in one
-    transaction; SCRIPT: SQL text of many statements, each its own; COMMIT, ROLLBACK: the end of a transaction that its
-    caller has opened; SETTLE: what came of the write that has the query's key, which does not run from here on."""
+    """How a query's statements run.
+
+    Attributes:
+        RUN: One statement.
+        BATCH: Several statements in one transaction.
+        MANY: One statement, once for each row of parameters, in one transaction.
+        SCRIPT: A text of several statements, each in its own transaction.
+        COMMIT: Commit an interactive transaction.
+        ROLLBACK: Roll back an interactive transaction.
+        SETTLE: Return the outcome of the write that has the query's key, and prevent that write from running later.
+    """
 
     RUN = "run"
     BATCH = "batch"
@@ -52,14 +52,14 @@ class Mode(enum.StrEnum):
 
 
 class Dialect(enum.StrEnum):
-    """Whose rules for SQL hold: raylite's own, or those of Cloudflare's D1 (docs/guides/moving-from-d1.md)."""
+    """The SQL rules that apply: raylite's or Cloudflare D1's (docs/guides/moving-from-d1.md)."""
 
     RAYLITE = "raylite"
     D1 = "d1"
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True):
-    """SQL text and its positional parameters. rows: for MANY, those of each run."""
+    """SQL text and its positional parameters. For MANY, `rows` has the parameters of each run."""
 
     sql: str
     params: tuple[Value, ...] = ()
@@ -67,22 +67,25 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """One query of one session.
+    """One request of a session.
 
-    bookmark: text of the newest bookmark that the session has seen, or "" for none; seconds: how long the caller
-    waits from now on; primary: answer from the primary only; at: text of the bookmark whose state is to be read, ""
-    for the current one.
-
-    key: 16 random bytes that all attempts at one query have in common, empty for a query that is sent once; since:
-    text of the newest bookmark that the router had seen before any attempt that may have run, or "": where the key of
-    an entry behind it may be forgotten nobody can say whether this was run, so it is not; repeated: one may have run.
-    dialect: never D1 for a script. number: by which it is known to `raylite queries` and can be cancelled, the same for
-    all attempts; 0 for one that is too short for that. trace: the span that it belongs to (W3C's traceparent), or "".
-
-    transaction: random bytes that name the transaction which its caller has opened, and in which it runs, or none;
-    step: how many queries that has had before; the first one begins it. only_reads: its caller may not write.
-    recalls: what `last_insert_rowid()` and `changes()` are to its session, None: what they are to whoever wrote last.
-    expect_read: run it on a read-only connection. It never writes: if it would, the response is `NEEDS_WRITER`.
+    Attributes:
+        bookmark: The newest bookmark that the session has seen, or "".
+        seconds: The time that is left until the client's timeout.
+        primary: Only the primary may respond.
+        at: The bookmark of the state to read, or "" for the current state.
+        key: The idempotency key: 16 random bytes that all attempts share. Empty for a query that is sent once.
+        since: The newest bookmark that the client had seen before any attempt that may have run, or "". If keys after
+            it may have been evicted, the outcome is unknown and the query does not run.
+        repeated: An earlier attempt may have run.
+        dialect: The SQL rules that apply. Never D1 for a script.
+        number: Identifies all attempts in `raylite queries` and for cancellation. 0 if the query is too short-lived.
+        trace: The W3C traceparent of the query's span, or "".
+        transaction: The random id of the interactive transaction in which the query runs, or empty.
+        step: The number of earlier queries in that transaction. Step 0 begins it.
+        only_reads: The client is not permitted to write.
+        recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
+        expect_read: Run on a read-only connection. If the query would write, the response is `NEEDS_WRITER`.
     """
 
     database: str
@@ -103,139 +106,6 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     only_reads: bool = False
     recalls: tuple[int, int] | None = None
     expect_read: bool = False
-
-
-_SMALLEST: Final = -(1 << 63)
-_LARGEST: Final = (1 << 63) - 1
-_SMALL: Final = 64 << 10
-_NUMBERS_AND_NULL: Final = frozenset({float, bool, type(None)})
-_SIZED: Final = (str, bytes)
-_USUAL: Final = _NUMBERS_AND_NULL | {int, str}
-
-
-def check(query: Query) -> None:
-    """Raises `Invalid` when the query breaks a limit or holds a value that SQLite cannot."""
-    count = len(query.statements)
-    if query.mode is Mode.BATCH:
-        if count > limits.BATCH_STATEMENTS:
-            raise LimitExceeded(
-                "the batch",
-                count,
-                limits.BATCH_STATEMENTS,
-                "statements",
-                "Split the batch into smaller batches.",
-            )
-    elif count != 1:
-        raise StatementError(
-            f"only a batch can have several SQL strings, but this request has {count} instead of one"
-        )
-    script = query.mode is Mode.SCRIPT
-    limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
-    for statement in query.statements:
-        sql = statement.sql
-        size = len(sql) if sql.isascii() else _utf8_bytes(sql)
-        if size < 0:
-            raise StatementError(
-                "the SQL cannot be encoded as UTF-8, because it contains a lone surrogate", 1, _first_bad(sql)
-            )
-        if size > limit:
-            advice = "Split the statement, or bind large values as parameters."
-            if script:
-                advice = "Split the script, or load it with `import_file()` in Python or `raylite import`."
-            raise LimitExceeded("the length of the SQL", size, limit, "bytes", advice)
-        if "\0" in sql:
-            raise StatementError("the SQL contains a NUL character", 1, sql.index("\0"))
-        if statement.params:
-            _check_params(statement.params, query.dialect)
-            if script:
-                raise ParameterError("a script cannot have bound parameters")
-        if query.mode is Mode.MANY:
-            _check_rows(statement.rows, query.dialect)
-
-
-def is_small(params: Sequence[Value]) -> bool:
-    """Whether a statement may be kept compiled with these: SQLite keeps the values with it until it is used again."""
-    return max([len(one) for one in params if isinstance(one, _SIZED)], default=0) <= _SMALL
-
-
-def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
-    """As `_check_params`, but all at once as long as all is well."""
-    if not rows:
-        raise ParameterError("run_many() needs at least one row of parameters")
-    if len(rows) > limits.MANY_ROWS:
-        raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
-    values = list(chain.from_iterable(rows))
-    numbers = [one for one in values if isinstance(one, int)]
-    text = "".join([one for one in values if isinstance(one, str)])
-    is_usual = _USUAL.issuperset(map(type, values)) and text.isascii() and "\0" not in text
-    is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
-    if is_usual and min(numbers, default=0) >= _SMALLEST and max(numbers, default=0) <= _LARGEST:
-        return
-    for number, row in enumerate(rows, 1):
-        try:
-            _check_params(row, dialect)
-        except ParameterError as error:
-            raise ParameterError(f"row {number}: {error.message}") from None
-
-
-def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
-    if len(params) > limits.PARAMETERS:
-        raise LimitExceeded("the number of bound parameters", len(params), limits.PARAMETERS, "parameters")
-    for position, value in enumerate(params, 1):
-        if value.__class__ not in _NUMBERS_AND_NULL:
-            problem = _problem(value, position, dialect)
-            if problem is not None:
-                raise problem
-
-
-def _problem(value: object, position: int, dialect: Dialect) -> Invalid | None:
-    where = f"parameter {position}"
-    if isinstance(value, int):
-        return (
-            None
-            if _SMALLEST <= value <= _LARGEST
-            else ParameterError(f"{where}: {_short(value)} does not fit in a signed 64-bit integer")
-        )
-    if isinstance(value, float):
-        return None
-    if isinstance(value, bytes):
-        return _too_big(where, len(value))
-    if not isinstance(value, str):
-        kind = type(value).__name__
-        return ParameterError(f"{where}: unsupported type {kind}; expected None, int, float, str or bytes")
-    size = len(value) if value.isascii() else _utf8_bytes(value)
-    if size < 0:
-        return ParameterError(
-            f"{where}: the lone surrogate at index {_first_bad(value)} cannot be encoded as UTF-8"
-        )
-    if "\0" in value and dialect is not Dialect.D1:
-        at = value.index("\0")
-        return ParameterError(
-            f"{where}: the string contains a NUL character at index {at}, where SQLite's text functions would stop; "
-            "bind the value as bytes instead"
-        )
-    return _too_big(where, size)
-
-
-def _too_big(where: str, size: int) -> LimitExceeded | None:
-    if size <= limits.VALUE_BYTES:
-        return None
-    return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes", "Split the value across several rows.")
-
-
-def _short(value: int) -> str:
-    return str(value) if abs(value) < 1 << 128 else f"an integer of {value.bit_length()} bits"
-
-
-def _utf8_bytes(text: str) -> int:
-    try:
-        return len(text.encode())
-    except UnicodeEncodeError:
-        return -1
-
-
-def _first_bad(text: str) -> int:
-    return next(index for index, character in enumerate(text) if "\ud800" <= character <= "\udfff")
 
 
 class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -265,9 +135,11 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The answer to a query: one `Rows` a statement; bookmark: text of the entry that it may have seen.
+    """A successful response, with one `Rows` for each statement.
 
-    wrote: a statement was not read-only, so the next query of that text belongs to the primary.
+    Attributes:
+        bookmark: The newest log entry that the query may have seen.
+        wrote: At least one statement was not read-only.
     """
 
     results: list[Rows]
@@ -293,47 +165,26 @@ NEEDS_WRITER: Final = Failure("NeedsWriter", ())
 Known = TypeVar("Known")
 
 
-class Texts(OrderedDict[str, Known]):
-    """What is known of the newest texts, at most `bound`; long ones are not worth their memory."""
-
-    def __init__(self, bound: int) -> None:
-        super().__init__()
-        self._bound = bound
+class Texts(SqlCache[Known]):
+    """The former name of `SqlCache`."""
 
     def note(self, text: str, known: Known) -> None:
-        """Remember this of it, as the newest."""
-        if len(text) > limits.REMEMBERED_TEXT_CHARACTERS:
-            return
-        self.pop(text, None)  # in this order no other thread is in the way
-        self[text] = known
-        if len(self) > self._bound:
-            self.popitem(last=False)
+        """See `SqlCache.put`."""
+        self.put(text, known)
 
 
-_LITERALS: Final = re.compile(
-    r"""("(?:[^"]|"")*"|`[^`]*`|\[[^\]]*(?:\]|$))|x?'(?:[^']|'')*(?:'|$)|(?<![\w?:@$.])\d+(?:\.\d*)?(?:e[+-]?\d+)?\b""",
-    re.IGNORECASE,
-)
-_ROWS: Final = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE)
-_VARIABLES: Final = frozenset("$@#:")
+form = fingerprint
 
+if TYPE_CHECKING:
+    from raylite.policies.validation import check as check  # noqa: PLC0414
+    from raylite.policies.validation import is_small as is_small  # noqa: PLC0414
+else:
 
-def without_literals(sql: str) -> str:
-    """The text with a parameter for each of its values, so that runs with other values count as the same text's."""
-    return _LITERALS.sub(lambda found: found[1] or "?", sql)
-
-
-@lru_cache(limits.REMEMBERED_TEXTS // 4)
-def form(sql: str) -> str:
-    """What texts have in common that differ in their values alone, so that one of them tells of the others.
-
-    It is the text itself if that is long, where values may decide what it does, as a PRAGMA's, and where a comment or
-    the name of a variable may hide a quotation mark: then statements would pass for values.
-    """
-    if len(sql) > limits.TALLIED_CHARACTERS or "--" in sql or "/*" in sql or not _ROWS.match(sql):
-        return sql
-    found = without_literals(sql)
-    return found if _VARIABLES.isdisjoint(found) else sql
+    def __getattr__(name: str) -> object:
+        """Resolve the names that moved to `validation`, which imports this module."""
+        if name not in ("check", "is_small"):
+            raise AttributeError(name)
+        return getattr(import_module("raylite.policies.validation"), name)
 
 
 _WRITE: Final = (Mode.SCRIPT, Mode.MANY, Mode.COMMIT)

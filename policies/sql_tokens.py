@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Iterator
+from functools import cache
 from typing import Final, NamedTuple
 
 
@@ -54,13 +55,25 @@ _PATTERNS: Final = {
     TokenKind.BLOB: r"[xX]'[^']*+'?",
     TokenKind.QUOTED_NAME: _QUOTED_NAME,
     TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_PART}*+",
-    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_PART}++",
+    # SQLite accepts Tcl's variable syntax, as in $a::b(c).
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_PART}(?>(?:{_NAME_PART}|::)*)(?:\([^ \t-\r)]*+\)?)?",
     TokenKind.WORD: _WORD,
     TokenKind.SYMBOL: r"(?s:.)",
 }
 _KINDS: Final = dict(enumerate(_PATTERNS, 1))
 _TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _PATTERNS.values())]))
-_FIRST_WORD: Final = re.compile(rf"(?>(?:{_SPACE}|;|{_COMMENT})*)({_WORD})?")
+_BLANK: Final = rf"(?>(?:{_SPACE}|{_COMMENT})*)"
+GAP: Final = rf"(?>(?:{_SPACE}|;|{_COMMENT})*)"
+"""A pattern for any run of white space, comments and semicolons."""
+_GAP: Final = re.compile(GAP)
+_FIRST_WORD: Final = re.compile(rf"{GAP}({_WORD})?")
+_CREATE_OR_EXPLAIN: Final = re.compile(rf"{_BLANK}(?ai:CREATE|EXPLAIN)")
+_TRIGGER_END: Final = re.compile(rf"{_BLANK}(?ai:END){_BLANK};")
+_TEMP: Final = frozenset({"TEMP", "TEMPORARY"})
+_TRIGGER_SYNTAX: Final = _TEMP | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
+# To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
+_QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+_UP_TO_LAST_TOKEN: Final = re.compile(rf"""(?>(?:{_BLANK}(?:[^'"`\[/-]++|{_QUOTED}|[/-]))*)""")
 
 
 def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Token]:
@@ -72,6 +85,32 @@ def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Toke
                 yield Token(kind, match[0], match.start())
 
 
+def tokens_of(sql: str, *kinds: TokenKind) -> Iterator[Token]:
+    """Yield only the tokens of the given kinds. This is faster than filtering `tokens`."""
+    for match in _finder(kinds).finditer(sql):
+        if (group := match.lastindex) is not None:
+            yield Token(kinds[group - 1], match[group], match.start(group))
+
+
+@cache
+def _finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
+    """Compile a pattern that matches up to the next token of `kinds`, with one group for each kind."""
+    unwanted = f"(?!{'|'.join(_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_PATTERNS.values())})"
+    wanted = "|".join(f"({_PATTERNS[kind]})" for kind in kinds)
+    return re.compile(rf"(?>(?:{_SPACE}|{unwanted})*)(?:{wanted}|\Z)")
+
+
+def is_empty(sql: str) -> bool:
+    """Return whether the text has only white space, comments and semicolons."""
+    return _GAP.fullmatch(sql) is not None
+
+
+def trimmed(sql: str) -> str:
+    """Return the text without its trailing comments and white space."""
+    match = _UP_TO_LAST_TOKEN.match(sql)
+    return match[0].rstrip() if match else ""
+
+
 def first_word(sql: str) -> str:
     """Return the statement's first word in upper case, or "". Comments and empty statements are skipped."""
     match = _FIRST_WORD.match(sql)
@@ -81,10 +120,11 @@ def first_word(sql: str) -> str:
 def _skipping_to(symbols: str) -> re.Pattern[str]:
     """Compile a pattern that matches up to the next of `symbols` outside quotes and comments, which is its group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
-    return re.compile(rf"(?>(?:{plain}|{_STRING}|{_QUOTED_NAME}|{_COMMENT}|[/-])*)([{symbols}])")
+    return re.compile(rf"(?>(?:{plain}|{_QUOTED}|{_COMMENT}|[/-])*)([{symbols}])")
 
 
 _NEXT_PARENTHESIS: Final = _skipping_to("()")
+_NEXT_SEMICOLON: Final = _skipping_to(";")
 
 
 def main_keyword(sql: str) -> str:
@@ -102,3 +142,26 @@ def main_keyword(sql: str) -> str:
             if following and following.kind is TokenKind.WORD and following.text.upper() != "AS":
                 return following.text.upper()
     return ""
+
+
+def statement_end(sql: str, start: int = 0) -> int | None:
+    """Return the offset after the semicolon that ends the statement at `start`, or None if it is incomplete.
+
+    The rule is that of `sqlite3_complete` (https://sqlite.org/c3ref/complete.html). A statement ends at a semicolon
+    outside quotes and comments, but CREATE TRIGGER ends only at `; END ;`.
+    """
+    match = _NEXT_SEMICOLON.match(sql, start)
+    if match and _CREATE_OR_EXPLAIN.match(sql, start) and _creates_trigger(sql, start):
+        while match:
+            if end := _TRIGGER_END.match(sql, match.end()):
+                return end.end()
+            match = _NEXT_SEMICOLON.match(sql, match.end())
+    return match.end() if match else None
+
+
+def _creates_trigger(sql: str, start: int) -> bool:
+    words = (token.text.upper() for token in tokens(sql, start))
+    word = next(words, "")
+    if word == "EXPLAIN":
+        word = next((word for word in words if word in _TRIGGER_SYNTAX), "")
+    return word == "CREATE" and next((word for word in words if word not in _TEMP), "") == "TRIGGER"

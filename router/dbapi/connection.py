@@ -17,27 +17,19 @@ from raylite.policies import limits
 from raylite.policies.query import Answer, Mode, Rows, StatementMeta, Value
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+from raylite.policies.sql_tokens import GAP, first_word, is_empty
 from raylite.router.client import api
 from raylite.router.client.statements import checked, with_rows
 from raylite.router.client.sync import Database, Session, Transaction
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.cursor import (
-    GAP,
-    Cursor,
-    Parameters,
-    RowFactory,
-    bound,
-    first_word,
-    matching_case,
-    row_factory,
-)
+from raylite.router.dbapi.cursor import Cursor, Parameters, RowFactory, bound, row_factory
+from raylite.router.dbapi.like import matching_case
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
 _WORD: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"
 _WORDS: Final = re.compile(rf"{GAP}(?:{_WORD})?" + 3 * rf"(?:{GAP}{_WORD})?")
-_NOTHING: Final = re.compile(GAP)
 _CONTROL: Final = re.compile(
     rf"{GAP}(?:BEGIN(?:{GAP}(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?|COMMIT|END|ROLLBACK)(?:{GAP}TRANSACTION)?{GAP}",
     re.IGNORECASE,
@@ -384,7 +376,7 @@ class Connection:
         self.check_open()
         with errors.translating():
             text = checked(Mode.RUN, sql, bound(sql, parameters))
-        if _NOTHING.fullmatch(sql):
+        if is_empty(sql):
             return _nothing(), False
         words = [one.upper() for one in _WORDS.match(sql).groups(default="")]  # type: ignore[union-attr]  # always
         rows = self._run_control(text, words) or self._run_pragma(sql)

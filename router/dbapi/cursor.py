@@ -1,14 +1,15 @@
-"""A cursor of PEP 249, its rows and parameters. Rows come whole with the answer, so fetching asks nobody."""
+"""The PEP 249 cursor, its rows and its parameters."""
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
-from raylite.policies.query import Rows, Statement, Value
+from raylite.policies import limits
+from raylite.policies.query import Rows, Value
+from raylite.policies.sql_tokens import TokenKind, first_word, main_keyword, tokens_of
 from raylite.router.client.statements import Bindable, values
 from raylite.router.dbapi import errors
 
@@ -19,24 +20,8 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 """Values for `?`, or by name for `:name`, `@name` and `$name`."""
 RowFactory = Callable[[Any, tuple[Value, ...]], Any]
 Column = tuple[str, None, None, None, None, None, None]
-GAP: Final = r"(?>(?:[\s;\ufeff]|--[^\n]*(?:\n|$)|/\*(?>(?:[^*]|\*(?!/))*)(?:\*/|$))*)"
-"""What stands between the words of a statement."""
-_FIRST: Final = re.compile(rf"{GAP}(\w*)")
 _COUNTED: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
-_QUOTED: Final = re.compile(
-    r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*\]""", re.DOTALL
-)  # a doubled quote inside ends one of these and begins the next
-_PARAMETER: Final = re.compile(rf"{_QUOTED.pattern}|(?P<name>[:@$]\w+)|(?P<mark>\?\d*)", re.DOTALL)
-_LIKE: Final = re.compile(
-    rf"""{_QUOTED.pattern}|(?P<mark>\?\d*)|\b(?P<like>LIKE)\b(?P<begin>\s*(?:(?:lower|upper)\s*\(\s*)?)
-    (?:(?P<pattern>\?(?!\d))|(?P<text>'(?:[^']|'')*'))?(?P<end>\s*\))?(?:\s*ESCAPE\s*'(?P<escape>.)')?
-    (?P<more>\s*(?:\|\||ESCAPE\b))?""",
-    re.DOTALL | re.IGNORECASE | re.VERBOSE,
-)
 _PLAIN: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
-_INSERT: Final = re.compile(
-    r"\s*(?:WITH\b.*\b)?(?:INSERT|REPLACE)(?:\s+OR\s+\w+)?\s+INTO\b", re.IGNORECASE | re.DOTALL
-)
 
 
 class Cursor:
@@ -226,7 +211,7 @@ class Cursor:
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
         if wrote and first_word(sql) in _COUNTED:
             self.rowcount = rows.meta.own_changes
-        if wrote and _INSERT.match(_QUOTED.sub(" ", sql)):
+        if wrote and main_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
 
     def _left(self) -> list[tuple[Value, ...]]:
@@ -284,12 +269,6 @@ class Row(Sequence[Value]):
         return list(self._names)
 
 
-def first_word(sql: str) -> str:
-    """The statement's first word, in capitals."""
-    found = _FIRST.match(sql)
-    return found[1].upper() if found else ""
-
-
 def row_factory(wanted: Any) -> RowFactory | None:
     """The same, but `Row` for `sqlite3.Row`, which takes no cursor but its own."""
     return Row if wanted is sqlite3.Row else wanted
@@ -312,28 +291,32 @@ def bound(sql: str, parameters: object) -> tuple[Value, ...]:
 
 
 def without_values(sql: str) -> list[None]:
-    """NULL for each of its parameters."""
-    found = [
-        one["name"] or number
-        for number, one in enumerate(_PARAMETER.finditer(sql))
-        if one["name"] or one["mark"]
-    ]
-    return [None] * len({*found})
+    """Return a NULL for each parameter of the statement."""
+    numbers: dict[str, int] = {}
+    count = 0
+    for _, text, _ in tokens_of(sql, TokenKind.PARAMETER):
+        if text == "?":
+            count += 1
+        elif text.startswith("?"):
+            count = max(count, min(int(text[1:10]), limits.PARAMETERS + 1))
+        else:
+            count = max(count, numbers.setdefault(text, count + 1))
+    return [None] * count
 
 
 def _by_name(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
-    """In the order in which SQLite numbers them: that of each name's first place."""
+    """Return the values in the order in which their names first appear, which is how SQLite numbers them."""
     found: dict[str, Any] = {}
-    for one in _PARAMETER.finditer(sql):
-        if one["mark"] is not None:
+    for _, name, _ in tokens_of(sql, TokenKind.PARAMETER):
+        if name.startswith("?"):
             raise errors.ProgrammingError(
-                f"Binding {len(found) + 1} ('{one[0]}') has no name, but you supplied a dictionary. Nothing was run"
+                f"Binding {len(found) + 1} ('{name}') has no name, but you supplied a dictionary. Nothing was run"
             )
-        if one["name"] is not None and one["name"] not in found:
+        if name not in found:
             try:
-                found[one["name"]] = parameters[one["name"][1:]]
+                found[name] = parameters[name[1:]]
             except KeyError:
-                missing = f"You did not supply a value for binding parameter {one[0]}. Nothing was run"
+                missing = f"You did not supply a value for binding parameter {name}. Nothing was run"
                 raise errors.ProgrammingError(missing) from None
     return list(found.values())
 
@@ -342,44 +325,3 @@ def _adapted(value: Any) -> Bindable:
     with suppress(sqlite3.ProgrammingError):  # it is refused with its place
         value = sqlite3.adapt(value, sqlite3.PrepareProtocol)
     return cast("Bindable", value)
-
-
-def matching_case(statement: Statement) -> Statement:
-    """The statement with GLOB for each LIKE, which thereby matches case; raises `NotSupportedError` if that cannot be.
-
-    A pattern has to be a parameter or a text, or `lower` or `upper` of one.
-    """
-    if "LIKE" not in statement.sql.upper():
-        return statement
-    values_, at = [*statement.params], 0
-
-    def replace(found: re.Match[str]) -> str:
-        nonlocal at
-        if found["mark"] and not statement.rows:
-            at += 1
-        if not found["like"]:
-            return found[0]
-        is_known = found["text"] or (found["pattern"] and at < len(values_))
-        if found["more"] or not is_known or re.search(r"\?\d", _QUOTED.sub(" ", statement.sql)):
-            raise errors.NotSupportedError(
-                "with PRAGMA case_sensitive_like, a LIKE pattern must be a string literal or a single ? parameter, "
-                "and the statement cannot use numbered parameters. Nothing was run"
-            )
-        if found["pattern"]:
-            value = values_[at]
-            values_[at] = None if value is None else _glob(str(value), found["escape"])
-            at += 1
-        pattern = found["pattern"] or _glob(found["text"], found["escape"])
-        return f"GLOB{found['begin']}{pattern}{found['end'] or ''}"
-
-    sql = _LIKE.sub(replace, statement.sql)
-    return Statement(sql, tuple(values_), statement.rows)
-
-
-def _glob(pattern: str, escape: str | None) -> str:
-    """What GLOB takes for this pattern of LIKE."""
-    made, characters = "", iter(pattern)
-    for one in characters:
-        literal = next(characters, "") if one == escape else one
-        made += {"%": "*", "_": "?"}.get(one) or (f"[{literal}]" if literal in ("*", "?", "[") else literal)
-    return made

@@ -14,6 +14,7 @@ from raylite.actors.usage import Metric, Served, measured
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
+from raylite.policies.fingerprints import without_literals
 from raylite.policies.metrics import METRICS
 from raylite.policies.query import (
     Answer,
@@ -23,7 +24,6 @@ from raylite.policies.query import (
     Rows,
     Statement,
     StatementMeta,
-    without_literals,
 )
 from raylite.policies.status import ActorStatus, Tally
 
@@ -87,7 +87,7 @@ def test_latency_is_a_cumulative_histogram(served: Served) -> None:
     ("text", "plain"),
     [
         ("SELECT a FROM t1 WHERE b = 5 AND c = 'it''s 5'", "SELECT a FROM t1 WHERE b = ? AND c = ?"),
-        ("SELECT x'00ff', 1.5e3, .5, \"col 7\", [9], `8`", 'SELECT ?, ?, .5, "col 7", [9], `8`'),
+        ("SELECT x'00ff', 1.5e3, .5, \"col 7\", [9], `8`", 'SELECT ?, ?, ?, "col 7", [9], `8`'),
         ("SELECT ?1, :a2, @b3, $c4, a.b5 LIMIT 10", "SELECT ?1, :a2, @b3, $c4, a.b5 LIMIT ?"),
     ],
 )

@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.sql_text import Text, statements, texts, trimmed
+from raylite.actors.sqlite.sql_text import Text, statements, texts
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
+from raylite.policies.sql_tokens import trimmed
 
 TRIGGER = (
     "create /* x; */ trigger t after insert on a begin select ';' ; select case 1 when 1 then 2 end; end ;"
@@ -140,3 +141,12 @@ def test_a_text_of_comments_is_read_once() -> None:
     """Each comment that was looked at anew, to the end of the text, took minutes of everybody's time."""
     text = "SELECT 1 " + "/**/" * 100_000 + "+1"
     assert trimmed(text) == text
+
+
+def test_trigger_after_a_byte_order_mark_is_not_split() -> None:
+    assert cut(f"\ufeff{TRIGGER}", 1) == [TRIGGER]
+
+
+def test_truncated_character_at_the_end_is_rejected() -> None:
+    with pytest.raises(StatementError, match=r"line 2 .* not valid UTF-8"):
+        list(texts(io.BytesIO(b"SELECT 1;\n-- \xc3")))

@@ -1,0 +1,151 @@
+"""Rejects queries that exceed a limit or that SQLite would misread.
+
+A NUL ends SQL text early, and hides the rest of a value from SQLite's text functions. The D1 dialect permits a NUL in a
+value. A lone surrogate has no UTF-8 encoding, and SQLite has no integer above 64 bits. SQLite stores a NaN as NULL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final
+
+from raylite.policies import limits
+from raylite.policies.errors import Invalid, LimitExceeded, ParameterError, StatementError
+from raylite.policies.query import Dialect, Mode, Query, Value
+
+_MIN_INTEGER: Final = -(1 << 63)
+_MAX_INTEGER: Final = (1 << 63) - 1
+_CACHED_VALUE_BYTES: Final = 64 << 10
+_NUMBERS_AND_NULL: Final = frozenset({float, bool, type(None)})
+_SIZED: Final = (str, bytes)
+_USUAL: Final = _NUMBERS_AND_NULL | {int, str}
+
+
+def check(query: Query) -> None:
+    """Raise `Invalid` if the query exceeds a limit or has a value that SQLite cannot store."""
+    count = len(query.statements)
+    if query.mode is Mode.BATCH:
+        if count > limits.BATCH_STATEMENTS:
+            raise LimitExceeded(
+                "the batch",
+                count,
+                limits.BATCH_STATEMENTS,
+                "statements",
+                "Split the batch into smaller batches.",
+            )
+    elif count != 1:
+        raise StatementError(
+            f"only a batch can have several SQL strings, but this request has {count} instead of one"
+        )
+    script = query.mode is Mode.SCRIPT
+    limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
+    for statement in query.statements:
+        sql = statement.sql
+        size = len(sql) if sql.isascii() else _utf8_bytes(sql)
+        if size < 0:
+            raise StatementError(
+                "the SQL cannot be encoded as UTF-8, because it contains a lone surrogate",
+                1,
+                _first_surrogate(sql),
+            )
+        if size > limit:
+            advice = "Split the statement, or bind large values as parameters."
+            if script:
+                advice = "Split the script, or load it with `import_file()` in Python or `raylite import`."
+            raise LimitExceeded("the length of the SQL", size, limit, "bytes", advice)
+        if "\0" in sql:
+            raise StatementError("the SQL contains a NUL character", 1, sql.index("\0"))
+        if statement.params:
+            _check_params(statement.params, query.dialect)
+            if script:
+                raise ParameterError("a script cannot have bound parameters")
+        if query.mode is Mode.MANY:
+            _check_rows(statement.rows, query.dialect)
+
+
+def is_small(params: Sequence[Value]) -> bool:
+    """Return whether a statement with these values may be cached. SQLite holds the values until its next run."""
+    return max([len(one) for one in params if isinstance(one, _SIZED)], default=0) <= _CACHED_VALUE_BYTES
+
+
+def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
+    """Check all rows in bulk, and row by row only if the bulk check finds something unusual."""
+    if not rows:
+        raise ParameterError("run_many() needs at least one row of parameters")
+    if len(rows) > limits.MANY_ROWS:
+        raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
+    values = list(chain.from_iterable(rows))
+    numbers = [one for one in values if isinstance(one, int)]
+    text = "".join([one for one in values if isinstance(one, str)])
+    is_usual = _USUAL.issuperset(map(type, values)) and text.isascii() and "\0" not in text
+    is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
+    if is_usual and min(numbers, default=0) >= _MIN_INTEGER and max(numbers, default=0) <= _MAX_INTEGER:
+        return
+    for number, row in enumerate(rows, 1):
+        try:
+            _check_params(row, dialect)
+        except ParameterError as error:
+            raise ParameterError(f"row {number}: {error.message}") from None
+
+
+def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
+    if len(params) > limits.PARAMETERS:
+        raise LimitExceeded("the number of bound parameters", len(params), limits.PARAMETERS, "parameters")
+    for position, value in enumerate(params, 1):
+        if value.__class__ not in _NUMBERS_AND_NULL:
+            problem = _value_error(value, position, dialect)
+            if problem is not None:
+                raise problem
+
+
+def _value_error(value: object, position: int, dialect: Dialect) -> Invalid | None:
+    where = f"parameter {position}"
+    if isinstance(value, int):
+        return (
+            None
+            if _MIN_INTEGER <= value <= _MAX_INTEGER
+            else ParameterError(
+                f"{where}: {_describe_integer(value)} does not fit in a signed 64-bit integer"
+            )
+        )
+    if isinstance(value, float):
+        return None
+    if isinstance(value, bytes):
+        return _size_error(where, len(value))
+    if not isinstance(value, str):
+        kind = type(value).__name__
+        return ParameterError(f"{where}: unsupported type {kind}; expected None, int, float, str or bytes")
+    size = len(value) if value.isascii() else _utf8_bytes(value)
+    if size < 0:
+        return ParameterError(
+            f"{where}: the lone surrogate at index {_first_surrogate(value)} cannot be encoded as UTF-8"
+        )
+    if "\0" in value and dialect is not Dialect.D1:
+        at = value.index("\0")
+        return ParameterError(
+            f"{where}: the string contains a NUL character at index {at}, where SQLite's text functions would stop; "
+            "bind the value as bytes instead"
+        )
+    return _size_error(where, size)
+
+
+def _size_error(where: str, size: int) -> LimitExceeded | None:
+    if size <= limits.VALUE_BYTES:
+        return None
+    return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes", "Split the value across several rows.")
+
+
+def _describe_integer(value: int) -> str:
+    return str(value) if abs(value) < 1 << 128 else f"an integer of {value.bit_length()} bits"
+
+
+def _utf8_bytes(text: str) -> int:
+    try:
+        return len(text.encode())
+    except UnicodeEncodeError:
+        return -1
+
+
+def _first_surrogate(text: str) -> int:
+    return next(index for index, character in enumerate(text) if "\ud800" <= character <= "\udfff")
