@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Protocol, Self
@@ -121,14 +121,6 @@ def read_chunk(store: Store, ref: ChunkRef) -> bytes:
     return pages
 
 
-def numbered(manifest: Manifest) -> Iterator[tuple[int, ChunkRef]]:
-    """The chunks with the number of their first page."""
-    first = 1
-    for chunk in manifest.chunks:
-        yield first, chunk
-        first += chunk.pages
-
-
 def _read(source: PageSource, first: int, count: int) -> bytes:
     pages = source.read(first, count)
     if len(pages) != count * PAGE_SIZE:
@@ -147,12 +139,6 @@ def _write_chunk(store: Store, name: ChunkName, pages: bytes) -> ChunkRef:
     store.put(str(name), data)
     read_chunk(store, ref)
     return ref
-
-
-_COUNTER: Final = 24
-_COOKIE: Final = 40
-_VALID_FOR: Final = 92
-_NUMBER: Final = struct.Struct(">I")
 
 
 class FilePages:

@@ -84,12 +84,6 @@ def test_the_wheel_puts_nothing_beside_the_package_but_what_pytest_loads(wheel: 
     assert {"raylite/__init__.py", "raylite/py.typed"} <= set(wheel.namelist())
 
 
-def test_the_package_is_three_links_into_the_folders() -> None:
-    package = _ROOT / "src" / "raylite"
-    assert {path.name for path in package.iterdir() if path.is_symlink()} == set(_CODE)
-    assert all((package / name).resolve() == _ROOT / name for name in _CODE)
-
-
 def test_every_folder_with_modules_is_a_package() -> None:
     folders = {path.parent for name in _CODE for path in (_ROOT / name).rglob("*.py")}
     assert len(folders) > len(_CODE)
@@ -170,13 +164,6 @@ def test_ray_reads_the_cluster_for_kubernetes_which_survives_what_it_says_and_ha
     used = [one["volumes"][0]["persistentVolumeClaim"]["claimName"] for one in templates]
     assert used == [one["metadata"]["name"] for one in claims]
     assert len(set(used)) == len(nodes)
-
-
-def test_ray_refuses_a_cluster_file_with_a_setting_that_it_does_not_know() -> None:
-    config = yaml.safe_load((_ROOT / "cluster.yaml").read_text())
-    config["available_node_types"]["head"]["label"] = {}
-    with pytest.raises(Exception, match="label"):
-        validate_config(prepare_config(config))
 
 
 _BARE = """

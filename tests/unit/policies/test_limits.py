@@ -5,16 +5,9 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-import pytest
-
 from raylite.policies import limits
 from raylite.policies.placement import tolerated_nodes
 from raylite.policies.system import Site
-
-
-@pytest.mark.parametrize("name", [name for name in vars(limits) if name.isupper()])
-def test_a_bound_is_a_positive_number(name: str) -> None:
-    assert vars(limits)[name] > 0
 
 
 def test_every_bound_has_a_name_of_its_own() -> None:

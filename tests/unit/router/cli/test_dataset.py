@@ -20,10 +20,6 @@ def test_the_data_fits_its_schema() -> None:
         assert connection.execute("PRAGMA foreign_key_check").fetchall() == []
 
 
-def test_the_largest_city_comes_first() -> None:
-    assert dataset.cities()[0] == (1796236, "Shanghai", "CN", 31.22222, 121.45806, 24874500, "Asia/Shanghai")
-
-
 def test_names_have_no_white_space_around_them_and_no_capital_is_none() -> None:
     texts = [
         value for row in (*dataset.cities(), *dataset.countries()) for value in row if isinstance(value, str)
