@@ -1,4 +1,4 @@
-"""What every actor of the system has: a name, a stream server, and the same messages as bytes through Ray's calls."""
+"""The base class of actors. An actor serves the same messages over its stream server and through Ray calls."""
 
 from __future__ import annotations
 
@@ -10,73 +10,71 @@ from typing import Any, Protocol
 
 from raylite.actors import log
 from raylite.actors.machine import boottime
+from raylite.actors.metrics import Metric, measured
+from raylite.actors.registry_client import Registrar as Registrar  # noqa: PLC0414
+from raylite.actors.responses import Responder
 from raylite.actors.sqlite.trace import cancel
 from raylite.actors.stream.codec import (
     Payload,
     decode_payload,
     encode_payload,
-    to_failure,  # fmt: skip
+    to_failure,
 )
 from raylite.actors.stream.connection import Connection, Cork, Handler
 from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.server import Distance, Server, connect
-from raylite.actors.usage import Metric, Served, measured
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Query
-from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, Tally, UnderWay
 from raylite.policies.system import REGISTRY, ROUTING, Settings
 
 Hold = Callable[[Coroutine[object, object, None]], object]
-"""Runs a background task that belongs to an actor; if it fails, so does the actor."""
+"""Starts a background task of an actor. If the task fails, the actor crashes."""
 
 
 def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
-    """Where this node keeps the files of the system in `data_dir`: there, unless `RAYLITE_DATA` says otherwise.
+    """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
 
-    A system with virtual regions has one node and one directory, whatever the environment says.
+    A system with virtual regions has one node and one directory, so it ignores the variable.
     """
     elsewhere = "" if virtual else os.environ.get("RAYLITE_DATA", "")
     return Path(elsewhere or data_dir).expanduser()
 
 
 def distance_of(settings: Settings) -> Distance | None:
-    """One-way seconds between two regions, if distances are simulated."""
+    """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
     regions = settings.regions
     return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
 
 
 def answers_nothing(connection: Connection, payload: Payload) -> None:
-    """The handler of whoever only asks."""
+    """Reject a request. This is the handler of the client side of a connection."""
     raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
 
 class Surroundings(Protocol):
-    """What an actor needs of the cluster that it runs in."""
+    """The port through which an actor uses its cluster."""
 
     async def endpoint(self, actor: str) -> Endpoint:
-        """Where the actor of this name listens now; raises `Unreachable`."""
+        """Return the named actor's current endpoint, or raise `Unreachable`."""
         ...
 
     def host(self) -> str:
-        """The address of this node that other nodes reach."""
+        """Return the address at which other nodes reach this node."""
         ...
 
     async def report_missing(self, database: str) -> None:
-        """Tell the registry that this database's primary is missed; does not raise."""
+        """Tell the registry that the database's primary is unreachable. Never raises."""
         ...
 
     @property
     def registrar(self) -> Registrar:
-        """The registry, for what it knows of followers."""
+        """The client of the registry."""
         ...
 
     async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
-        """Tell the registry that these databases' primaries are missed; returns those that are no databases.
-
-        Does not raise.
-        """
+        """Report silent primaries to the registry, and return the ids that it does not know. Never raises."""
         ...
 
     async def keep_spare(self, mark: Path) -> None:
@@ -84,7 +82,7 @@ class Surroundings(Protocol):
         ...
 
     def gauge(self, name: str, value: float, **tags: str) -> None:
-        """What a metric of this name is now; always with the same tags."""
+        """Set a metric. A metric always has the same tag names."""
         ...
 
     def keep_log(self, folder: Path, actor: str) -> None:
@@ -92,29 +90,30 @@ class Surroundings(Protocol):
         ...
 
     def leave(self) -> None:
-        """End this actor for good: nobody restarts it."""
+        """Terminate this actor without a restart."""
         ...
 
     def exit(self) -> None:
-        """What `leave` comes to, inside the actor's own method."""
+        """Carry out `leave`. Must be called inside an actor method."""
         ...
 
     def crash(self, error: BaseException) -> None:
-        """End this process at once because of a fault; it is restarted."""
+        """Terminate this process immediately after a fault. The actor is restarted."""
         ...
 
 
 class Service:
-    """Base of the actors. Subclasses implement `handle`, called in order of arrival for each connection.
+    """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
 
-    served: the queries that it has answered; primary: whether it is a database's.
+    Attributes:
+        served: Builds query responses and keeps their statistics.
     """
 
     def __init__(
         self, name: str, region: str, settings: Settings, around: Surroundings, *, primary: bool = False
     ) -> None:
         self.name, self.region, self.settings, self.around = name, region, settings, around
-        self.served = Served(name, region, primary=primary)
+        self.served = Responder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
         self.tls = tls_from_environment(os.environ)
@@ -124,28 +123,28 @@ class Service:
         self._is_stopping = False
         self._server = asyncio.get_running_loop().create_task(self._listen())
         self._server.add_done_callback(self._finished)
-        self.hold(self._tell())
+        self.hold(self._report_periodically())
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"
 
     async def up(self) -> None:
-        """Returns once this actor can be asked."""
+        """Return when the actor accepts calls."""
 
     async def endpoint(self) -> Endpoint:
-        """Where this actor listens."""
+        """Return the endpoint at which the actor listens."""
         return (await self._server).endpoint
 
     def place(self, directory: str) -> Path:
-        """Where this actor's directory is on this node."""
+        """Return the path of a subdirectory of this node's data directory."""
         return node_directory(self.settings.data_dir, self.settings.virtual) / directory
 
     async def leave(self) -> None:
-        """Ends this actor for good. To be called as an actor's method: `Surroundings.leave` does."""
+        """Terminate the actor without a restart. `Surroundings.leave` calls this as an actor method."""
         self.around.exit()
 
     async def ask(self, encoded: bytes) -> bytes:
-        """The answer to one encoded payload: the same as over the stream, for callers without a connection."""
+        """Handle one encoded request from a caller that has no stream connection."""
         try:
             answer = self.handle(None, decode_payload(encoded))
             if isinstance(answer, Awaitable):
@@ -153,18 +152,18 @@ class Service:
         except Error as error:
             answer = to_failure(error)
         except Exception as error:
-            self.around.crash(error)  # as over the stream: our bug, after which nothing here is certain
+            self.around.crash(error)  # A bug leaves the actor's state unknown.
             raise
         return b"" if answer is None else encode_payload(answer)
 
     def handle(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
-        """The answer to a request, now or later; raises an `Error` to refuse it."""
+        """Return the response to a request, or an awaitable of it. Raise an `Error` to reject the request."""
         raise TypeError(f"{type(self).__name__} does not accept requests")
 
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
-        """A connection to the actor of this name, resolved anew; raises `Unreachable` or `Unauthorized`."""
+        """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
         endpoint = await self.around.endpoint(actor)
         return await connect(
             self.identity,
@@ -177,7 +176,7 @@ class Service:
         )
 
     async def ask_once(self, actor: str, payload: Payload) -> Payload | None:
-        """The answer to one request over a connection of its own; raises an `Error`."""
+        """Send one request over a new connection and return the response. Raises an `Error`."""
         connection = await self.dial(actor)
         try:
             return await connection.call(payload, limits.CALL_SECONDS)
@@ -185,23 +184,23 @@ class Service:
             connection.close()
 
     async def status(self) -> ActorStatus:
-        """How this actor is."""
+        """Return the actor's status."""
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
 
     async def insights(self) -> dict[str, Tally]:
-        """What was run here since this process began, by text."""
+        """Return the statistics of each statement since the process started."""
         return {**self.served.tallies}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[Metric]:
-        """What is measured of this actor now."""
+        """Return the actor's current metrics."""
         return [*measured(await self.status(), self.served)]
 
     def under_way(self) -> Collection[tuple[Query, float]]:
-        """The queries that were asked here and have no answer yet, and when each came."""
+        """Return the queries in progress with their arrival times."""
         return ()
 
     async def queries(self) -> list[UnderWay]:
-        """The same, for people."""
+        """Return the queries in progress for `raylite queries`."""
         now = boottime()
         return [
             UnderWay(one.number, self.name, one.statements[0].sql[: limits.TALLIED_CHARACTERS], now - came)
@@ -209,10 +208,10 @@ class Service:
         ]
 
     async def cancel(self, number: int) -> None:
-        """Ends the query of this number if it runs here, or comes to run; it is answered with `Cancelled`."""
+        """Cancel the query with this number, even if it has not started. It fails with `Cancelled`."""
         cancel(number)
 
-    async def _tell(self) -> None:
+    async def _report_periodically(self) -> None:
         before = ActorStatus(self.name, "", self.region, 0, "")
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
@@ -224,7 +223,7 @@ class Service:
             before = now
 
     def hold(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        """Runs a background task that belongs to this actor; if it fails, so does the actor."""
+        """Start a background task. If the task fails, the actor crashes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
@@ -233,11 +232,11 @@ class Service:
         return task
 
     def crash_soon(self, error: Error) -> None:
-        """Ends this process once those who wait have their answers."""
+        """Crash after a short delay, so that pending responses are sent first."""
         asyncio.get_running_loop().call_later(limits.LAST_WORDS_SECONDS, self.around.crash, error)
 
     async def stop(self) -> None:
-        """Ends what runs in the background, then the server. Subclasses close their files after that."""
+        """Stop the background tasks, then the server. Subclasses close their files afterwards."""
         self._is_stopping = True
         for task in (*self._tasks,):
             task.cancel()
@@ -261,67 +260,6 @@ class Service:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.around.crash(error)
-
-
-class Registrar(Protocol):
-    """What the registry does for a primary: other followers than those that it was told of, and rest.
-
-    Every method raises an `Error` if the registry, wherever it is, does not answer in time.
-    """
-
-    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
-        """The follower to take a lost one's place in this database, "" if there is none.
-
-        beside: the followers that stay; without: those that must not be chosen.
-        """
-        ...
-
-    async def note_members(self, database_id: str, members: Members) -> None:
-        """Takes note of the members of a database, durably: whom its next primary is to ask first."""
-        ...
-
-    async def members_of(self, database_id: str) -> Members | None:
-        """The members that were noted last, None of a database that there is not; only whom to ask, not who counts."""
-        ...
-
-    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Of these databases, whose logs a follower has, those that it certainly is no member of any more."""
-        ...
-
-    async def rest(self, database_id: str) -> bool:
-        """Nobody has used this database's primary for long: returns whether it was laid to rest, its actors ended."""
-        ...
-
-
-class CalledRegistrar:
-    """The registry, by calls of its actor. call: of an actor's method by names."""
-
-    def __init__(self, call: Callable[..., Awaitable[Any]]) -> None:
-        self._call = call
-
-    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
-        """See `Registrar.substitute`."""
-        found: str = await self._call(REGISTRY, "substitute", database_id, tuple(beside), tuple(without))
-        return found
-
-    async def note_members(self, database_id: str, members: Members) -> None:
-        """See `Registrar.note_members`."""
-        await self._call(REGISTRY, "note_members", database_id, members)
-
-    async def members_of(self, database_id: str) -> Members | None:
-        """See `Registrar.members_of`."""
-        found: Members | None = await self._call(REGISTRY, "members_of", database_id)
-        return found
-
-    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """See `Registrar.held_by_others`."""
-        found: Sequence[str] = await self._call(REGISTRY, "held_by_others", follower, tuple(database_ids))
-        return found
-
-    async def rest(self, database_id: str) -> bool:
-        """See `Registrar.rest`."""
-        found: bool = await self._call(REGISTRY, "rest", database_id, seconds=2 * limits.SETTLE_SECONDS)
-        return found
 
 
 def actor_in_words(actor: str) -> str:

@@ -41,8 +41,9 @@ from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
 from raylite.actors.registry.supervision import PROBE_SECONDS, replace_if_hung
+from raylite.actors.registry_client import Registrar, RegistryClient
 from raylite.actors.replica.replica import Replica, ReplicaConfig
-from raylite.actors.service import CalledRegistrar, Registrar, actor_in_words
+from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
@@ -201,7 +202,7 @@ class RaySurroundings(Calls):
     @property
     def registrar(self) -> Registrar:
         """See `Surroundings.registrar`."""
-        return CalledRegistrar(self.call)
+        return RegistryClient(self.call)
 
     async def keep_spare(self, mark: Path) -> None:
         """See `Surroundings.keep_spare`."""

@@ -16,7 +16,7 @@ from starlette.routing import Mount
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import handles
-from raylite.actors.usage import Metric
+from raylite.actors.metrics import Metric
 from raylite.policies import limits
 from raylite.policies.status import Overview
 from raylite.policies.system import REGISTRY, Settings

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors import usage
+from raylite.actors import responses
+from raylite.actors.metrics import Metric, measured
+from raylite.actors.responses import Responder
 from raylite.actors.sqlite.engine import Execution
-from raylite.actors.usage import Metric, Served, measured
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
@@ -42,10 +43,10 @@ def execution(read: int | None = None, written: int | None = None, error: Error 
 
 
 @pytest.fixture
-def served(monkeypatch: pytest.MonkeyPatch) -> Served:
+def served(monkeypatch: pytest.MonkeyPatch) -> Responder:
     """Has answered queries that took 0.2 ms, 3 ms and 200 s, refused one, and was asked a wrong one."""
-    monkeypatch.setattr(usage, "boottime", lambda: 1000.0)
-    served = Served("primary:shop", "weur", primary=True)
+    monkeypatch.setattr(responses, "boottime", lambda: 1000.0)
+    served = Responder("primary:shop", "weur", primary=True)
     answer = served.answer(ASKED, execution(read=5), MARK, 1000 - 0.0002)
     assert isinstance(answer, Answer)
     assert answer.bookmark == str(MARK)
@@ -60,11 +61,11 @@ def served(monkeypatch: pytest.MonkeyPatch) -> Served:
     return served
 
 
-def told(status: ActorStatus, served: Served) -> dict[tuple[str, str], float]:
+def told(status: ActorStatus, served: Responder) -> dict[tuple[str, str], float]:
     return {(name, tags.get("le", "")): value for name, value, tags in measured(status, served)}
 
 
-def test_queries_rows_and_errors_are_counted(served: Served) -> None:
+def test_queries_rows_and_errors_are_counted(served: Responder) -> None:
     found = told(PRIMARY, served)
     names = ("queries", "errors", "refused", "rows_read", "rows_written")
     assert [found[f"raylite_{name}_total", ""] for name in names] == [4, 1, 1, 6, 2]
@@ -72,7 +73,7 @@ def test_queries_rows_and_errors_are_counted(served: Served) -> None:
     assert found["raylite_problems", ""] == 1
 
 
-def test_latency_is_a_cumulative_histogram(served: Served) -> None:
+def test_latency_is_a_cumulative_histogram(served: Responder) -> None:
     found = told(PRIMARY, served)
     buckets = [(float(bound), count) for (name, bound), count in found.items() if name.endswith("_bucket")]
     assert buckets == sorted(buckets)
@@ -99,7 +100,7 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "TALLIED_TEXTS", 4)
-    served = Served("primary:shop", "weur", primary=True)
+    served = Responder("primary:shop", "weur", primary=True)
     for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
         for value in (1, 2):
             did = StatementMeta(ms, 0, 0, False, 0, 3, 0)
@@ -116,7 +117,7 @@ def metrics() -> list[Metric]:
     return [
         one
         for status in (PRIMARY, REPLICA, FOLLOWER)
-        for one in measured(status, Served("", "", primary=False))
+        for one in measured(status, Responder("", "", primary=False))
     ]
 
 
