@@ -13,7 +13,9 @@ from typing import Final
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
 from raylite.actors.machine import token_hex
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.connection import heap_limit_bytes
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import Files, RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -113,6 +115,13 @@ def execute(path: Path, query: Query, seconds: float, config: Config = DEFAULT_C
         return engine.execute(query, seconds)
 
 
+def check_integrity(path: Path) -> list[str]:
+    """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit."""
+    config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
+    with closing(Engine.past(path, config)) as engine:
+        return engine.integrity_check()
+
+
 _CHUNK_BYTES: Final = 256 * PAGE_SIZE
 _COPYING_CHANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 """Bytes of page 1 that SQLite changes when it copies a database: journal mode, counters, its own version."""
@@ -141,8 +150,7 @@ def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
         return Verified(str(goal), 0, "", (error.summary,))
     found = _compared(goal, live, restored)
     if found.problems:
-        with closing(Engine.past(live)) as engine:
-            damage = engine.integrity_check()
+        damage = check_integrity(live)
         if damage:
             return Corrupt(
                 "the primary's database file",
@@ -165,10 +173,7 @@ def _compared(goal: Bookmark, live: Path, restored: Path) -> Verified:
         problems.append(f"{len(different) - len(problems)} more pages differ")
     if sizes[0] != sizes[1]:
         problems.append(f"the database has {sizes[0]} bytes, but the restored copy has {sizes[1]}")
-    with closing(Engine.past(restored)) as engine:
-        problems += [
-            f"the restored copy fails the integrity check: {one}" for one in engine.integrity_check()
-        ]
+    problems += [f"the restored copy fails the integrity check: {one}" for one in check_integrity(restored)]
     return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
 
 

@@ -1,49 +1,39 @@
-"""One SQLite database in WAL mode through one APSW connection, used from one thread.
+"""Run queries on one SQLite database in WAL mode, through one APSW connection.
 
-The writer hands every commit on, frame count of the WAL and all, before the next statement runs; the reader is a read-
-only connection beside the process that writes the file. Neither ever checkpoints by itself. `synchronous=OFF`:
-durability is the followers', the file is a cache.
+A writer passes each commit to `on_commit` before the next statement runs. A reader is a read-only connection. Neither
+checkpoints automatically. `synchronous` is off, because the followers provide durability and the file is a cache.
 
-Errors are values here: statements of a script before the one that failed stay committed, and an error may tell what it
-has seen as much as rows do. After an error nothing of the statement (RUN, SCRIPT) or of the whole batch stays; where
-SQLite itself keeps a part (OR FAIL), or a script kept statements before, the error is a `PartlyApplied`. What a PRAGMA
-sets holds until its query ends, or the transaction that it is a part of.
+Errors are returned as values, together with the results that preceded them. A failed statement or batch leaves no
+changes. The exceptions are OR FAIL and the earlier statements of a script, which are reported as `PartlyApplied`.
+A PRAGMA setting lasts until its query or interactive transaction ends.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Self
 
 import apsw
-import msgspec
 
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer, changes_rows, keeps_compiled
-from raylite.actors.sqlite.connection import (
-    BEGIN,
-    COMMIT,
-    RELEASE,
-    ROLLBACK_TO,
-    SAVEPOINT,
-    Cursor,
-    Dialects,
-    Measures,
-    OwnStatements,
-    Size,
-    connect,
-    enforce_foreign_keys,
-    enforces_foreign_keys,
-    immutable,
-)
+from raylite.actors.sqlite.commits import Commits, OnCommit
+from raylite.actors.sqlite.connection import connect, enforce_foreign_keys, enforces_foreign_keys, immutable
+from raylite.actors.sqlite.d1_limits import D1Limits
+from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, RELEASE, ROLLBACK_TO, SAVEPOINT, InternalSql
 from raylite.actors.sqlite.pragmas import is_on
-from raylite.actors.sqlite.trace import Traced, Tracer, mark_changed
+from raylite.actors.sqlite.size import DatabaseSize
+from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
+from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -60,45 +50,25 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import Dialect, Mode, Query, Rows, Statement, check, is_small
+from raylite.policies.query import Dialect, Mode, Query, Statement, check, is_small
+
+__all__ = ["Apart", "Engine", "Execution"]
 
 _ATTEMPTS: Final = 3
-_PRIMARY_JUDGES: Final = (StatementError, NotAllowed, Unreachable)
-"""A reader's failures that may come from its state or its being read-only, not from the query alone."""
-
-
-class Execution(msgspec.Struct, frozen=True):
-    """What a query did. results: one `Rows` for each statement that ended well, none for a batch that failed.
-
-    wrote: a statement was not read-only; error: why the rest did not run; forward (a reader's alone): the text did
-    not compile here or is not read-only, so the primary must judge all of it; aside: text of the statement that has
-    read for too long, so all of it is for a connection that nobody waits for. Then nothing else here counts.
-    """
-
-    results: list[Rows]
-    wrote: bool
-    error: Error | None = None
-    forward: bool = False
-    aside: str = ""
-
-
-class Apart(Exception):
-    """Queries cannot share one transaction, if there is a `query` for the sake of that one; none of them has run.
-
-    broke: it has broken a constraint, and so may another one with that text, or not.
-    """
-
-    def __init__(self, query: Query | None, *, broke: bool = False) -> None:
-        super().__init__("run each by itself")
-        self.query, self.broke = query, broke
+_FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
+"""Errors that a replica forwards, because they may be due to its stale or read-only copy."""
 
 
 class Engine:
-    """One connection. All but `interrupt` belongs to one thread. under_way: of those that run together; is_open:
-    whether a transaction that a caller has begun goes on with its next query; on_loop: whether an event loop waits.
+    """One connection, used by one thread unless a member says otherwise.
 
-    Invariant: between two calls no other transaction is open, nor has a setting another value than its default without
-    one, and every commit was handed on.
+    Between calls, every commit has been delivered. Unless `is_open`, no transaction is open and all settings have their
+    defaults.
+
+    Attributes:
+        under_way: The query of a group commit that is running.
+        is_open: Whether an interactive transaction is open.
+        on_loop: Whether the next query blocks an event loop.
     """
 
     def __init__(
@@ -109,12 +79,12 @@ class Engine:
         config: Config,
         *,
         reader: bool,
-        judges: bool = False,
+        authoritative: bool = False,
         beside: bool = False,
         guest: bool = False,
     ) -> None:
         """Use `writer`, `reader`, `beside`, `guest` or `past`."""
-        self._path, self._reader, self._judges = path, reader, judges
+        self._path, self._reader, self._authoritative = path, reader, authoritative
         self._beside = beside
         self._counters = (0, 0, 0)
         self.under_way: Query | None = None
@@ -126,42 +96,42 @@ class Engine:
             apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
             self._connection = connect(path, flags, guest=guest)
-            if not guest:  # what such a one cannot run is asked of its replica
+            if not guest:  # a guest forwards queries that need them to its replica
                 add_functions(self._connection)
-            self._own = OwnStatements(self._connection, self._authorizer)
+            self._internal = InternalSql(self._connection, self._authorizer)
             self._trace = Tracer(
                 self._connection,
                 self._authorizer,
                 self._commits,
                 config,
                 reader,
-                elsewhere=reader and not judges,
+                elsewhere=reader and not authoritative,
             )
             if not guest:
                 self._connection.create_scalar_function("changes", self._trace.changed, 0)
             if beside:
                 self._connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
             self._cursor = self._new_cursor()
-            self._plain = self._connection.cursor()  # for statements that were judged just before
+            self._plain = self._connection.cursor()  # has no execution trace; for cached statements
             self._set_up()
-            self._dialects = Dialects(self._connection, self._authorizer, self._own)
-            self._measures = Measures(self._connection, self._own)
+            self._d1_limits = D1Limits(self._connection, self._authorizer, self._internal)
+            self._d1_metadata = D1Metadata(self._connection, self._internal)
         except apsw.Error as error:
             raise translate(error, path) from error
 
     @classmethod
     def writer(cls, path: str, on_commit: OnCommit | None = None, config: Config = DEFAULT_CONFIG) -> Self:
-        """The one writer of an existing database in WAL mode; raises `Corrupt` if it is none.
+        """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
 
-        on_commit is called once after each commit, outside SQLite, with the frames that the WAL holds up to it, and
-        with what the queries did that are all of it, none of a SCRIPT; a statement that changes nothing makes no
-        commit. If it raises, so does `execute`, and the engine is done for.
+        `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the outcomes
+        of the committed queries, or no outcomes for a script. A statement that changes nothing does not commit. If
+        `on_commit` raises, `execute` raises too and the engine becomes unusable.
         """
         return cls(path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, reader=False)
 
     @classmethod
     def reader(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
-        """A read-only connection to a database in WAL mode that this process, or another, keeps open and writes."""
+        """Open a read-only connection to a replica's copy. Queries that need the primary are forwarded."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True)
 
     @classmethod
@@ -170,30 +140,36 @@ class Engine:
 
         A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
         """
-        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True, judges=True, beside=True)
+        return cls(
+            path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True, authoritative=True, beside=True
+        )
 
     @classmethod
     def guest(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
-        """A reader in a process that is not ours: it sets no limit to what that one does, and waits for no lock."""
+        """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, reader=True, guest=True)
 
     @classmethod
     def past(cls, path: Path, config: Config = DEFAULT_CONFIG) -> Self:
-        """A reader of a whole database file that nobody writes, ever: it needs no WAL, and takes no lock.
+        """Open a database file that never changes, without a WAL or locks.
 
-        It forwards what is not read-only; what does not compile has no other judge.
+        A query that would write is forwarded. All other errors are final.
         """
-        return cls(*immutable(path), None, config, reader=True, judges=True)
+        return cls(*immutable(path), None, config, reader=True, authoritative=True)
 
     def execute(
         self, query: Query, seconds: float, refusal: Error | None = None, patience: float = math.inf
     ) -> Execution:
-        """Runs the query within `seconds` and says what it did; each commit was handed on when this returns.
+        """Run a query. Its commits have been delivered when this returns.
 
-        refusal: why nothing may be written now; what only reads runs all the same. patience: see `Tracer.start`.
+        Args:
+            query: The query.
+            seconds: Its timeout.
+            refusal: The error to return if the query would write. Reads still run.
+            patience: See `Tracer.start`.
         """
         if self._commits.lost:
-            return Execution([], False, self._given_up())
+            return Execution([], False, self._lost_commit_error())
         try:
             check(query)
         except Invalid as error:
@@ -209,7 +185,7 @@ class Engine:
         trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
         self._commits.holds = query.mode is not Mode.SCRIPT
         try:
-            with self._dialects.speaking(query.dialect):
+            with self._d1_limits.enforce(query.dialect):
                 self._run(query)
         except CAUGHT as caught:
             if self._commits.broken:
@@ -223,12 +199,12 @@ class Engine:
         self._has_settings = self._has_settings or self._authorizer.settings
         self._has_written = self.is_open and (self._has_written or trace.wrote)
         if self._has_settings and not self.is_open:
-            self._own.restore_settings()
+            self._internal.restore_settings()
             self._has_settings = False
         if trace.forward or trace.aside:
             self._commits.release(())
             return Execution([], trace.wrote, None, trace.forward, trace.aside)
-        done, trace.done = trace.done, []  # once: results may be large
+        done, trace.done = trace.done, []  # results may be large, so do not retain them
         size = self._size.bytes_now()
         execution = Execution([one.result(size) for one in done], trace.wrote, problem)
         self._commits.release([execution])
@@ -237,37 +213,37 @@ class Engine:
     def execute_together(
         self, queries: Sequence[Query], seconds: float, until: float = math.inf
     ) -> list[Execution]:
-        """Runs them in one transaction, one after the other, each within `seconds`, and says what each did.
+        """Run queries in order as one group commit, each with a timeout of `seconds`.
 
-        until: once the clock of `boottime` shows this none begins any more, and that is nobody's fault.
+        The queries must be cacheable SQL, and none may be a script. No query starts after the `boottime` of `until`.
 
-        This is for queries that end well: any error, and what would be one for a query by itself, raises `Apart`. No
-        SCRIPT can be among them, and no text that is not kept compiled.
+        Raises:
+            Apart: A query failed, or would have failed if it had been committed separately. None took effect.
         """
         if self._commits.lost:
             raise Apart(None)
-        ran: list[tuple[list[Traced], bool]] = []
+        ran: list[tuple[list[StatementRun], bool]] = []
         committed, held, row_id, broke = False, 0, self._trace.last_row_id, False
         self._commits.holds, self._trace.on_loop = True, self.on_loop
         try:
-            self._own.once(BEGIN)
+            self._internal.once(BEGIN)
             for query in queries:
                 self.under_way = query if boottime() < until else None
                 if self.under_way is None:
                     raise Interrupted("the group commit")
                 check(query)
                 self._trace.start(query.mode, seconds, query.number, recalls=query.recalls)
-                with self._dialects.speaking(query.dialect):
+                with self._d1_limits.enforce(query.dialect):
                     self._run_within(query)
                 if self._trace.wrote and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                held += self._trace.bytes
+                held += self._trace.result_limits.bytes
                 if held > limits.TOGETHER_BYTES:
                     raise LimitExceeded(
                         "the total size of a group commit's results", held, limits.TOGETHER_BYTES, "bytes"
                     )
                 ran.append((self._trace.done, self._trace.wrote))
-            self._own.once(COMMIT)
+            self._internal.once(COMMIT)
             committed = True
         except CAUGHT as caught:
             broke = isinstance(caught, apsw.ConstraintError)
@@ -277,7 +253,7 @@ class Engine:
         cause, self.under_way = self.under_way if len(ran) < len(queries) else None, None
         changed, size = self._commits.settle(), self._size.bytes_now()
         if not (committed or changed):
-            self._trace.last_row_id = row_id  # of a row that is not there any more
+            self._trace.last_row_id = row_id  # the inserts were rolled back
             self._connection.set_last_insert_rowid(row_id)
             self._commits.release(())
             raise Apart(cause, broke=broke)
@@ -310,63 +286,66 @@ class Engine:
 
     @property
     def last_row_id(self) -> int:
-        """Of the row inserted last, as of the last statement that others may see. Callable from any thread."""
+        """The rowid of the last insert outside an open transaction. Any thread may read this."""
         return self._row_id if self.is_open else self._trace.last_row_id
 
     def set_last_row_id(self, row_id: int) -> None:
-        """Has what comes next find that one, though the row was inserted elsewhere."""
+        """Set the value of `last_insert_rowid()` for the following queries."""
         self._trace.last_row_id = row_id
         self._connection.set_last_insert_rowid(row_id)
 
     def interrupt(self) -> None:
-        """Stops the query under way, if there is one; it ends with `Interrupted`. Callable from any thread."""
+        """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self._trace.stop()
+            self._trace.deadline.interrupt(Interrupted("the query"))
 
     @property
     def ends_at(self) -> float:
-        """See `Tracer.ends_at`; a commit that is being handed on may take as long as followers do."""
-        return math.inf if self._commits.broken else self._trace.ends_at
+        """The `boottime` at which the running query times out. Any thread may read this.
+
+        It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
+        """
+        return math.inf if self._commits.broken else self._trace.deadline.ends_at
 
     def expire(self) -> None:
-        """Ends the statement whose time is over, as far as SQLite can: it looks between two steps alone."""
+        """Make the running statement time out at SQLite's next step. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self._trace.expire()
+            self._trace.deadline.expire()
 
     def checkpoint_passive(self) -> tuple[int, int]:
-        """Copies what no reader holds back from the WAL into the file: frames in the WAL, and of these copied."""
+        """Run a passive checkpoint. Return the frames in the WAL and how many of them are checkpointed."""
         for _ in range(_ATTEMPTS):
             frames, copied = self._checkpoint()
             if frames >= 0:
                 return frames, copied
-            # SQLite knows no WAL before its first read.
-            self._own.number("SELECT count(*) FROM sqlite_schema")
+            # SQLite opens the WAL on the first read.
+            self._internal.number("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self._path, "SQLite cannot find the database's WAL file")
 
     @property
     def commits(self) -> Commits:
-        """What other connections may see of this one's commits. Any thread may ask."""
+        """The progress of this connection's commits. Any thread may read this."""
         return self._commits
 
     @property
     def lost_commit(self) -> bool:
-        """Whether a commit could not be handed on; then nothing runs any more."""
+        """Whether a commit could not be delivered. The engine then rejects every query."""
         return self._commits.lost
 
     @property
     def known_bytes(self) -> int:
-        """The size of the database as of the last commit or query. Any thread may ask."""
+        """The size of the database after the last commit or query. Any thread may read this."""
         return self._size.known
 
     @property
     def page_count(self) -> int:
         """The size of the database in pages."""
-        return self._own.number("PRAGMA page_count")
+        return self._internal.number("PRAGMA page_count")
 
     def integrity_check(self) -> list[str]:
-        """What `PRAGMA integrity_check` finds wrong; empty if nothing. Reads the whole database."""
+        """Return the problems that `PRAGMA integrity_check` finds. This reads the whole database."""
         try:
-            found = [str(row[0]) for row in self._own.repeatable("PRAGMA integrity_check")]
+            found = [str(row[0]) for row in self._internal.repeatable("PRAGMA integrity_check")]
         except (apsw.CorruptError, apsw.NotADBError) as error:
             return [str(error)]
         except apsw.Error as error:
@@ -374,7 +353,7 @@ class Engine:
         return [] if found == ["ok"] else found
 
     def digest(self) -> tuple[int, str]:
-        """How many pages the database has, and a digest of all their bytes, of one snapshot. Holds all in memory."""
+        """Return the page count and a digest of all pages of one snapshot. This loads the database into memory."""
         heap_bytes = apsw.hard_heap_limit(0)
         try:
             image = self._connection.serialize("main")
@@ -383,7 +362,7 @@ class Engine:
         return len(image) // self._size.page_bytes, blake2b(image, digest_size=16).hexdigest()
 
     def close(self) -> None:
-        """Closes the connection without a checkpoint; what runs is given up. Closing again does nothing."""
+        """Close the connection without a checkpoint, abandoning any running statement. Idempotent."""
         self._connection.close(True)
         self._size.close()
 
@@ -398,17 +377,19 @@ class Engine:
     def _set_up(self) -> None:
         connection = self._connection
         connection.set_authorizer(self._authorizer)
-        self._own.repeatable("PRAGMA synchronous=OFF")
-        self._own.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // PAGE_SIZE}")
-        self._own.repeatable("PRAGMA wal_autocheckpoint=0")  # removes the hook: before it is set
+        self._internal.repeatable("PRAGMA synchronous=OFF")
+        self._internal.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // PAGE_SIZE}")
+        self._internal.repeatable(
+            "PRAGMA wal_autocheckpoint=0"
+        )  # this clears the WAL hook, so it comes first
         connection.set_commit_hook(self._commits.begins)
         connection.set_wal_hook(self._commits.hook)
-        mode = self._own.repeatable("PRAGMA journal_mode")
-        if mode != [("wal",)] and not self._judges:
+        mode = self._internal.repeatable("PRAGMA journal_mode")
+        if mode != [("wal",)] and not self._authoritative:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self._path, reason)
-        self._size = Size(self._path, connection, self._own, self._reader)
+        self._size = DatabaseSize(self._path, connection, self._internal, self._reader)
         self._commits.noted = self._size.committed
 
     def _new_cursor(self) -> Cursor:
@@ -425,18 +406,18 @@ class Engine:
             return
         is_batch = query.mode is not Mode.RUN
         if is_batch:
-            self._own.once("BEGIN" if self._reader else BEGIN)
+            self._internal.once("BEGIN" if self._reader else BEGIN)
         self._run_within(query)
         if is_batch:
-            self._own.once(COMMIT)
+            self._internal.once(COMMIT)
             if self._commits.settle():
                 mark_changed(self._trace.done)
 
     def _run_inside(self, query: Query) -> None:
-        """The next query of a transaction that its caller opens with the first one, and ends."""
+        """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
             self._row_id = self._trace.last_row_id
-            self._own.once(BEGIN)
+            self._internal.once(BEGIN)
             self.is_open = True
         if not self.is_open:
             raise TransactionLost(query.database, "the transaction had ended before this query arrived")
@@ -444,11 +425,11 @@ class Engine:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
             self._trace.wrote = self._has_written
-            self._own.once(COMMIT)
+            self._internal.once(COMMIT)
             self.is_open = False
             self._commits.settle()
         elif self._may_keep_a_part(query):
-            self._own.once(SAVEPOINT)
+            self._internal.once(SAVEPOINT)
             self._has_savepoint = True
             enforced = enforces_foreign_keys(self._connection)
             try:
@@ -456,7 +437,7 @@ class Engine:
             except CAUGHT:
                 enforce_foreign_keys(self._connection, enforced)  # a savepoint does not restore settings
                 raise
-            self._own.once(RELEASE)
+            self._internal.once(RELEASE)
             self._has_savepoint = False
         else:
             self._authorizer.savepoints = True
@@ -464,35 +445,35 @@ class Engine:
         mark_changed(self._trace.done)
 
     def _may_keep_a_part(self, query: Query) -> bool:
-        """Whether something of it may stay when it fails: after OR FAIL, or of several. Savepoints are left alone."""
+        """Return whether a failure could leave some changes, as with OR FAIL or several statements."""
         return query.mode is not Mode.RUN or changes_rows(query.statements[0].sql)
 
     def roll_back(self) -> None:
-        """Ends the transaction that a caller has opened, if there is one: nothing of it was ever there."""
+        """Roll back the interactive transaction, if one is open."""
         if self.is_open:
             self.is_open = False
             if self._connection.in_transaction:
-                self._own.repeatable("ROLLBACK")
+                self._internal.repeatable("ROLLBACK")
             self._trace.last_row_id = self._row_id
             self._connection.set_last_insert_rowid(self._row_id)
             if self._has_settings:
-                self._own.restore_settings()
+                self._internal.restore_settings()
             self._has_settings = self._has_written = False
 
     def _run_within(self, query: Query) -> None:
-        """Runs the statements of a RUN or BATCH in the transaction that is open, or each by itself."""
+        """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self._trace.measure(self._measures, self._dialects)
+            self._trace.measure(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_many(query.statements[0])
-            self._trace.row = 0  # what fails from here on is not the fault of the last
+            self._trace.row = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if not self._trace.repeat(self._plain, statement):
                 self._run_one(statement)
 
     def _run_many(self, statement: Statement) -> None:
-        """Runs it with each row of values: one result, without rows, that has the changes of all."""
+        """Run a statement with each parameter row. The single result has no rows and sums the changes."""
         done = self._trace.done
         for number, row in enumerate(statement.rows):
             self._trace.row = number + 1
@@ -510,7 +491,7 @@ class Engine:
         self._trace.text(sql)
         compiled = keeps_compiled(sql)
         if self._reader and not compiled:  # a PRAGMA, maybe
-            self._own.read_schema()
+            self._internal.read_schema()
         kept, before = compiled and is_small(params), len(self._trace.done)
         self._authorizer.foreign_keys = None
         self._trace.take(self._cursor.execute(sql, params, can_cache=kept))
@@ -550,8 +531,8 @@ class Engine:
             error = type(error)(f"row {self._trace.row}: {error.message}", *error.args[1:])
         self._trace.drop()
         self._clean_up()
-        others_judge = isinstance(caught, apsw.Error) and isinstance(error, _PRIMARY_JUDGES)
-        if self._reader and not self._judges and others_judge:
+        may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(error, _FORWARDED_ERRORS)
+        if self._reader and not self._authoritative and may_succeed_on_writer:
             self._trace.forward = True
         elif self._beside and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
@@ -560,11 +541,11 @@ class Engine:
 
     def _error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
-            return self._trace.stopped()
+            return self._trace.deadline.error or Interrupted("the query")
         return translate(caught, self._path)
 
     def _next_does_not_compile(self, caught: Exception) -> bool:
-        """Whether the failure is that of the statement behind the one that ran: compiling that alone tells."""
+        """Return whether the error came from compiling the script's next statement, by compiling it again."""
         rest = self._trace.rest()
         if not self._trace.running or not isinstance(caught, apsw.Error) or not rest.strip():
             return False
@@ -577,7 +558,7 @@ class Engine:
         return False
 
     def _with_kept(self, error: Error) -> Error:
-        """The error, or a `PartlyApplied` of it if something of the query was committed all the same."""
+        """Return the error, wrapped in `PartlyApplied` if part of the query was committed."""
         done = self._trace.done
         if self._trace.mode in (Mode.BATCH, Mode.MANY):
             done.clear()
@@ -591,22 +572,22 @@ class Engine:
         return PartlyApplied(type(error).__name__, error.summary, kept)
 
     def _clean_up(self) -> None:
-        """Ends what the failed query left open, and makes SQLite report a commit that its failure hid."""
+        """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
         for cursor in (self._cursor, self._plain):
             cursor.close(True)
         self._cursor, self._plain = self._new_cursor(), self._connection.cursor()
         is_there = self._connection.in_transaction
         if self.is_open and (self._trace.mode is Mode.COMMIT or not is_there):
-            self.roll_back()  # there are errors for which SQLite itself has done so
+            self.roll_back()  # after some errors SQLite has already rolled back
         elif self.is_open and self._has_savepoint:
-            self._own.repeatable(ROLLBACK_TO)
-            self._own.repeatable(RELEASE)
+            self._internal.repeatable(ROLLBACK_TO)
+            self._internal.repeatable(RELEASE)
         elif is_there and not self.is_open:
-            self._own.repeatable("ROLLBACK")
+            self._internal.repeatable("ROLLBACK")
         self._has_savepoint = False
-        self._own.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
+        self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
 
-    def _given_up(self) -> Error:
+    def _lost_commit_error(self) -> Error:
         return Unreachable(
             f"the database file {self._path}",
             "the primary no longer uses this file, because an earlier write could not be added to the log",
@@ -615,69 +596,3 @@ class Engine:
 
 def _never(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
-
-
-OnCommit = Callable[[int, Sequence[Execution]], None]
-"""Takes a commit: frames in the WAL up to it, and what the queries did that made it, if that is known."""
-
-
-class Commits:
-    """What SQLite has committed and `on_commit` has not taken yet: SQLite tells of each in a hook, which may do
-    nothing.
-
-    holds: what runs now holds its commit, of which it makes one at most, until `release`.
-    broken: `on_commit` has raised, so a commit is lost to it. noted: called with the frames of each commit first.
-    begun, ended: commits that other connections may see, and how many of these were handed on or came to nothing.
-    """
-
-    def __init__(self, on_commit: OnCommit | None) -> None:
-        self.broken = False
-        self.begun = self.ended = 0
-        self.noted: Callable[[int], None] = lambda frames: None
-        self._on_commit = on_commit
-        self._told: int | None = None
-        self._held: int | None = None
-        self.holds = False
-
-    @property
-    def lost(self) -> bool:
-        """Whether there is a commit, between two queries, that was not handed on: nothing may follow it."""
-        return self.broken or self._held is not None
-
-    def begins(self) -> bool:
-        """SQLite's commit hook: other connections may see the next commit from now on, before it is handed on."""
-        self.begun += 1
-        return False
-
-    def hook(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
-        """SQLite's WAL hook."""
-        self._told = frames
-        return apsw.SQLITE_OK
-
-    def settle(self) -> bool:
-        """Hands on what the hook was told, unless it is held; whether there was anything."""
-        frames, self._told = self._told, None
-        if frames is None:
-            if self._held is None:
-                self.ended = self.begun
-            return False
-        self.noted(frames)
-        if self.holds:
-            self._held = frames
-        else:
-            self._hand_on(frames, ())
-            self.ended = self.begun
-        return True
-
-    def release(self, done: Sequence[Execution]) -> None:
-        """What began is over, and has done this: hands on what was held."""
-        frames, self._held, self.holds = self._held, None, False
-        if frames is not None:
-            self._hand_on(frames, done)
-        self.ended = self.begun
-
-    def _hand_on(self, frames: int, done: Sequence[Execution]) -> None:
-        if self._on_commit is not None:
-            self.broken = True
-            self._on_commit(frames, done)
-            self.broken = False

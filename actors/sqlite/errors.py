@@ -1,4 +1,4 @@
-"""SQLite's and APSW's exceptions as errors of `raylite.policies.errors`."""
+"""Translate SQLite and APSW exceptions into `raylite.policies.errors`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.sqlite.connection import code_of, offset_of
+from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.policies import limits
 from raylite.policies.errors import (
     ConstraintError,
@@ -36,7 +36,7 @@ CAUGHT: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 
 
 def translate(error: Exception, path: str) -> Error:
-    """The error of the tree that says what this one of `CAUGHT` means for the caller; path: of the database."""
+    """Return the raylite error for one of the `CAUGHT` exceptions. `path` is the database file."""
     match error:
         case Error():
             return error
@@ -75,9 +75,21 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     return StatementError(message, code, offset_of(error))
 
 
+def code_of(error: apsw.Error) -> int:
+    """Return SQLite's extended result code, or SQLITE_ERROR for an error that APSW raised itself."""
+    code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
+    return code
+
+
+def offset_of(error: apsw.Error) -> int:
+    """Return the error's byte offset in the statement, or -1 if SQLite reports none."""
+    offset: int = getattr(error, "error_offset", -1)
+    return offset
+
+
 def _too_large() -> LimitExceeded:
-    """The same query needs as much anywhere: nobody is to repeat it."""
-    size = apsw.hard_heap_limit(-1)  # a negative value only reads the limit
+    """Return the out-of-memory error. It is not retried, because the query needs as much on every copy."""
+    size = heap_limit_bytes()
     return LimitExceeded(
         "the memory that the statement needs",
         size,

@@ -10,13 +10,10 @@ from typing import Final
 
 import apsw
 
+from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.authorizer import Authorizer
-from raylite.actors.sqlite.connection import (
-    Connection,
-    OwnStatements,
-    enforce_foreign_keys,
-    enforces_foreign_keys,
-)
+from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
+from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, Pragma, is_on
 from raylite.policies.errors import ConstraintError, StatementError
 
@@ -41,8 +38,8 @@ class FileTransaction:
     old orphan cancels out a new one. So once any statement has left a violation, the rows themselves are checked.
     """
 
-    def __init__(self, connection: Connection, authorizer: Authorizer, own: OwnStatements) -> None:
-        self._connection, self._authorizer, self._own = connection, authorizer, own
+    def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
+        self._connection, self._authorizer, self._internal = connection, authorizer, internal
         self._intercepted: Pragma | str | None = None
         self._awaits_commit = self._keys_suspended = False
         self._needs_check = False
@@ -53,8 +50,8 @@ class FileTransaction:
 
     def begin(self) -> None:
         """Open the enclosing transaction."""
-        self._own.once("BEGIN IMMEDIATE")
-        self._own.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+        self._internal.once("BEGIN IMMEDIATE")
+        self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
         self._initial_tables = self._tables()
 
     def authorize(
@@ -107,7 +104,7 @@ class FileTransaction:
                 "Import a complete copy, or add the missing COMMIT"
             )
         self._check_foreign_keys()
-        self._own.once("COMMIT")
+        self._internal.once("COMMIT")
 
     def _apply_pragma(self, pragma: Pragma) -> None:
         # This must be idempotent: a changed setting makes SQLite compile, and so report, the same PRAGMA again.
@@ -116,7 +113,7 @@ class FileTransaction:
         wanted = is_on(pragma.value)
         self._was_switched_off |= pragma.name == FOREIGN_KEYS and not wanted
         if pragma.name == DEFER_FOREIGN_KEYS:
-            self._own.once(f"PRAGMA {DEFER_FOREIGN_KEYS}={wanted}")
+            self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}={wanted}")
         elif wanted == enforces_foreign_keys(self._connection):
             return
         elif not self._awaits_commit:
@@ -138,7 +135,7 @@ class FileTransaction:
         if not (self._was_switched_off and enforces_foreign_keys(self._connection)):
             return
         # SQLite reports a drop again when keys are switched. That report arrives here after the table is gone.
-        if self._own.once(_IS_PARENT.format(name=apsw.format_sql_value(table))):
+        if self._internal.once(_IS_PARENT.format(name=apsw.format_sql_value(table))):
             self._drop_suspends_keys = self._needs_check = True
             enforce_foreign_keys(self._connection, False)
 
@@ -155,12 +152,12 @@ class FileTransaction:
         changed = self._changed_tables | (self._tables() - self._initial_tables)
         children = {
             str(child)
-            for child, parent in self._own.once(_REFERENCES)
+            for child, parent in self._internal.once(_REFERENCES)
             if str(child).lower() in changed or str(parent).lower() in changed
         }
         for child in sorted(children):
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._own.once(check):
+            for _, rowid, parent, _ in self._internal.once(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"{_VIOLATION}: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
@@ -172,4 +169,4 @@ class FileTransaction:
         return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     def _tables(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._own.once(_TABLES)}
+        return {str(name).lower() for (name,) in self._internal.once(_TABLES)}

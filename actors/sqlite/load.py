@@ -8,10 +8,12 @@ from typing import Final
 
 import apsw
 
+from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
-from raylite.actors.sqlite.connection import Connection, immutable, overwrite, viewed
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.connection import immutable, overwrite
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.file_transaction import FileTransaction
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.sql_text import Text, texts
@@ -33,11 +35,11 @@ class LoadingEngine(Engine):
         SQL runs in a `FileTransaction`. A ROLLBACK or savepoint is refused. An error of a statement says its line.
         """
         if self._commits.lost:
-            return Execution([], False, self._given_up())
+            return Execution([], False, self._lost_commit_error())
         if load.kind is Kind.SQLITE:
             return self._adopt(load, refusal)
         self._trace.start_loading(seconds, refusal, load.check)
-        transaction = FileTransaction(self._connection, self._authorizer, self._own)
+        transaction = FileTransaction(self._connection, self._authorizer, self._internal)
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             may_run = self._trace.begin(cursor, sql, bindings)
@@ -68,14 +70,14 @@ class LoadingEngine(Engine):
             self._connection.set_authorizer(self._authorizer)
             self._cursor.set_exec_trace(self._trace.begin)
         self._trace.end()
-        self._own.restore_settings()
+        self._internal.restore_settings()
         return Execution([], True, problem)
 
     def _adopt(self, load: Load, refusal: Error | None) -> Execution:
         try:
             if refusal is not None:
                 raise refusal.with_traceback(None)
-            if self._own.number("SELECT count(*) FROM sqlite_schema"):
+            if self._internal.number("SELECT count(*) FROM sqlite_schema"):
                 raise NotAllowed(
                     "importing a SQLite file into a database that is not empty",
                     "Import the file into a new database.",
@@ -103,7 +105,7 @@ class LoadingEngine(Engine):
         Raises `StorageFull`, and whatever else SQLite says; nothing is changed then.
         """
         if self._commits.lost:
-            raise self._given_up()
+            raise self._lost_commit_error()
         try:
             overwrite(self._connection, source, lambda pages: None, self._commits.begins)
         except apsw.Error as error:
@@ -113,7 +115,7 @@ class LoadingEngine(Engine):
         self._commit_told()
 
     def _commit_told(self) -> None:
-        self._own.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
+        self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
         self._commits.settle()
 
     def _load(self, text: Text) -> None:

@@ -11,10 +11,12 @@ import pytest
 
 from raylite.actors.machine import boottime
 from raylite.actors.sqlite import trace
-from raylite.actors.sqlite.connection import Dialects, connect
-from raylite.actors.sqlite.engine import Apart, Engine, Execution
+from raylite.actors.sqlite.connection import connect
+from raylite.actors.sqlite.d1_limits import D1Limits
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.load import LoadingEngine, opened
-from raylite.actors.sqlite.trace import Traced
+from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
@@ -298,7 +300,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
     handed_on: list[int] = []
     engine = Engine.writer(str(path), lambda frames, _: handed_on.append(frames))
     with monkeypatch.context() as patch:
-        patch.setattr(Traced, "result", fails)
+        patch.setattr(StatementRun, "result", fails)
         create = query(Mode.RUN, Statement("CREATE TABLE t (a)"))
         with pytest.raises(MemoryError):
             _ = engine.execute_together([create], 5.0) if together else engine.execute(create, 5.0)
@@ -572,11 +574,11 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
     late = list[float]()
 
     @contextmanager
-    def speaking(_self: Dialects, _dialect: Dialect) -> Generator[None]:
+    def enforce(_self: D1Limits, _dialect: Dialect) -> Generator[None]:
         late.append(boottime() - database.writer.ends_at)
         yield
 
-    monkeypatch.setattr(Dialects, "speaking", speaking)
+    monkeypatch.setattr(D1Limits, "enforce", enforce)
     found = database.writer.execute(query(Mode.RUN, Statement("SELECT 1")), -1000.0)
     assert isinstance(found.error, LimitExceeded)
     assert late[0] < 100

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.sqlite.authorizer import PRAGMAS, Use, is_vacuum
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.errors import NotAllowed, StatementError
 from raylite.policies.query import Mode, Query, Statement, Value

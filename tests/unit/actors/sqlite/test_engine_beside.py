@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raylite.actors.sqlite.connection import Connection
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.errors import StatementError
 from raylite.policies.query import Mode, Query, Statement

@@ -7,7 +7,8 @@ import apsw
 import pytest
 
 from raylite.actors.sqlite.d1_rules import LIMITS
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 

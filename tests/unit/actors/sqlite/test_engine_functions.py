@@ -13,8 +13,9 @@ from uuid import RFC_4122, UUID
 import apsw
 import pytest
 
-from raylite.actors.sqlite.connection import Cursor, viewed
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.apsw_types import Cursor, viewed
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.errors import ConstraintError, StatementError

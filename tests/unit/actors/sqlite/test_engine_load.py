@@ -10,7 +10,7 @@ import apsw
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch
 
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.load import Load, LoadingEngine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits

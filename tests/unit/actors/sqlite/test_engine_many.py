@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError

@@ -14,7 +14,8 @@ from time import perf_counter
 import apsw
 import pytest
 
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config

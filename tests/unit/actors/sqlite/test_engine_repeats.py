@@ -13,7 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raylite.actors.sqlite.connection import STATEMENTS_KEPT
-from raylite.actors.sqlite.engine import Apart, Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config

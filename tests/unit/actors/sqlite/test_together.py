@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from raylite.actors.machine import boottime
-from raylite.actors.sqlite.engine import Apart, Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.errors import Error
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value

@@ -1,0 +1,162 @@
+"""Protocols for the parts of APSW that raylite uses. APSW's own stubs do not pass strict type checking.
+
+Each method is APSW's method of the same name: https://rogerbinns.github.io/apsw/connection.html
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+import apsw
+
+from raylite.policies.query import Value
+
+Row = tuple[Value, ...]
+ExecTrace = Callable[[apsw.Cursor, str, object], bool]
+"""Called with the cursor, SQL and bindings of a compiled statement before it runs. Returning False aborts it."""
+
+
+class Cursor(Protocol):
+    """A cursor. Iteration yields the rows of every statement in the SQL text."""
+
+    def execute(
+        self, statements: str, bindings: Sequence[Value] | None = None, *, can_cache: bool = True
+    ) -> Cursor:
+        """Run SQL until it produces a row or finishes."""
+        ...
+
+    def executemany(self, statements: str, sequenceofbindings: Iterable[Sequence[Value]]) -> Cursor:
+        """Run SQL once for each sequence of bindings, in order."""
+        ...
+
+    def __iter__(self) -> Iterator[Row]: ...
+
+    def set_exec_trace(self, callable: ExecTrace | None) -> None:
+        """Set the callback that runs before each statement."""
+        ...
+
+    def close(self, force: bool = False) -> None:
+        """Reset the current statement. In autocommit mode, this commits what the statement wrote."""
+        ...
+
+
+class Connection(Protocol):
+    """A connection. `system_errno` is the operating system's code for the last I/O error."""
+
+    in_transaction: bool
+    system_errno: int
+
+    def cursor(self) -> Cursor:
+        """Return a new cursor."""
+        ...
+
+    def execute(
+        self, statements: str, bindings: Sequence[Value] | None = None, *, can_cache: bool = True
+    ) -> Cursor:
+        """`Cursor.execute` on a new cursor."""
+        ...
+
+    def serialize(self, name: str) -> bytes:
+        """Return all pages of a database, from one snapshot."""
+        ...
+
+    def backup(
+        self, databasename: str, sourceconnection: apsw.Connection, sourcedatabasename: str
+    ) -> apsw.Backup:
+        """Start an incremental copy of another database over this one, as one transaction."""
+        ...
+
+    def interrupt(self) -> None:
+        """Make the running statement fail at its next step. Thread-safe."""
+        ...
+
+    def changes(self) -> int:
+        """Return the rows changed by the last INSERT, UPDATE or DELETE, excluding triggers and cascades."""
+        ...
+
+    def total_changes(self) -> int:
+        """Return the rows changed since the connection was opened."""
+        ...
+
+    def last_insert_rowid(self) -> int:
+        """Return the rowid of the last INSERT."""
+        ...
+
+    def set_last_insert_rowid(self, rowid: int) -> None:
+        """Set the value that `last_insert_rowid` returns."""
+        ...
+
+    def status(self, op: int, reset: bool = False) -> tuple[int, int]:
+        """Return the current and the highest value of a SQLITE_DBSTATUS_* counter."""
+        ...
+
+    def data_version(self) -> int:
+        """Return a number that changes when this connection sees a new state of the database."""
+        ...
+
+    def trace_v2(
+        self, mask: int, callback: Callable[[dict[str, Mapping[str, int]]], None] | None = None
+    ) -> None:
+        """Set the callback for SQLite's trace events."""
+        ...
+
+    def set_progress_handler(self, callable: Callable[[], bool] | None, nsteps: int = 100) -> None:
+        """Set a callback that runs every `nsteps` steps. Returning True interrupts the statement."""
+        ...
+
+    def set_authorizer(self, callable: apsw.Authorizer | None) -> None:
+        """Set the callback that authorizes a statement's actions during compilation."""
+        ...
+
+    def set_commit_hook(self, callable: Callable[[], bool] | None) -> None:
+        """Set a callback that runs before each commit. Returning True rolls the transaction back."""
+        ...
+
+    def set_wal_hook(self, callable: Callable[[apsw.Connection, str, int], int] | None) -> None:
+        """Set a callback that receives the database name and the WAL's frame count after each commit."""
+        ...
+
+    def create_scalar_function(
+        self,
+        name: str,
+        callable: Callable[..., Any] | None,
+        numargs: int = -1,
+        *,
+        flags: int = 0,
+    ) -> None:
+        """Register a scalar function. `flags` takes SQLITE_DETERMINISTIC and similar flags."""
+        ...
+
+    def create_aggregate_function(
+        self, name: str, factory: Callable[[], Any] | None, numargs: int = -1
+    ) -> None:
+        """Register an aggregate function."""
+        ...
+
+    def set_busy_timeout(self, milliseconds: int) -> None:
+        """Set how long to wait for a lock."""
+        ...
+
+    def config(self, op: int, *args: int) -> int:
+        """Set a SQLITE_DBCONFIG_* option."""
+        ...
+
+    def limit(self, id: int, newval: int = -1) -> int:
+        """Set a SQLITE_LIMIT_* limit and return its previous value."""
+        ...
+
+    def wal_checkpoint(
+        self, dbname: str | None = None, mode: int = apsw.SQLITE_CHECKPOINT_PASSIVE
+    ) -> tuple[int, int]:
+        """Run a checkpoint. Return the frames in the WAL and the frames copied, or (-1, -1) if no WAL is open."""
+        ...
+
+    def close(self, force: bool = False) -> None:
+        """Closes the connection."""
+        ...
+
+
+def viewed(connection: apsw.Connection) -> Connection:
+    """Return an APSW connection typed as `Connection`."""
+    return connection

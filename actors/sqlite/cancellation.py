@@ -1,0 +1,17 @@
+"""Cancel queries by number, on any connection of this process."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.policies import limits
+
+cancelled_queries: Final[dict[int, None]] = {}
+"""The numbers of recently cancelled queries, oldest first."""
+
+
+def cancel(number: int) -> None:
+    """Cancel the query with this number, whether it is running or has yet to start."""
+    cancelled_queries[number] = None
+    if len(cancelled_queries) > limits.CANCELLED_QUERIES:
+        del cancelled_queries[next(iter(cancelled_queries))]

@@ -1,0 +1,54 @@
+"""Apply Cloudflare D1's limits and authorizer rules while a query from the HTTP API runs."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+from raylite.actors.sqlite import d1_rules
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.authorizer import (
+    Authorizer,
+)
+from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.policies.query import Dialect
+
+_NO_CHANGE: Final = nullcontext()
+
+
+class D1Limits:
+    """Switches one connection between raylite's rules and D1's."""
+
+    def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
+        self._connection, self._authorizer, self._internal = connection, authorizer, internal
+        self._usual = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
+        self._last = Dialect.RAYLITE
+
+    def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
+        """Return a context in which the rules of `dialect` apply."""
+        before, self._last = self._last, dialect
+        return _NO_CHANGE if dialect is Dialect.RAYLITE else self._enforce_d1(before)
+
+    @contextmanager
+    def _enforce_d1(self, before: Dialect) -> Generator[None]:
+        if before is not Dialect.D1:
+            # Cached statements were authorized under raylite's rules. This makes SQLite recompile them.
+            self._connection.set_authorizer(self._authorizer)
+        # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
+        self._internal.read_schema()
+        self._limit(d1_rules.LIMITS)
+        self._authorizer.d1 = True
+        try:
+            yield
+        finally:
+            self._authorizer.d1 = False
+            self._limit(self._usual)
+
+    def lift(self, *, lifted: bool) -> None:
+        """Suspend or restore D1's limits. A schema change needs them suspended, because it reloads the schema."""
+        self._limit(self._usual if lifted else d1_rules.LIMITS)
+
+    def _limit(self, given: dict[int, int]) -> None:
+        for limit, value in given.items():
+            self._connection.limit(limit, value)

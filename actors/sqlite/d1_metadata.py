@@ -1,0 +1,34 @@
+"""Compute `size_after` and `changed_db` as Cloudflare D1 does."""
+
+from __future__ import annotations
+
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.internal_sql import FREELIST_COUNT, PAGE_COUNT, InternalSql
+
+
+class D1Metadata:
+    """Measures each statement of a D1 query.
+
+    The size excludes free pages. The database counts as changed if rows, the size or the last rowid changed.
+    """
+
+    def __init__(self, connection: Connection, internal: InternalSql) -> None:
+        self._connection, self._internal = connection, internal
+        self._page_bytes = internal.number("PRAGMA page_size")
+        self._size = self._rowid = 0
+
+    def restart(self) -> None:
+        """Record the state before a query's first statement."""
+        self._size, self._rowid = self._bytes(), self._connection.last_insert_rowid()
+
+    def take(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
+        """Return the size in bytes after a statement, and whether the statement changed the database."""
+        if readonly:
+            return self._size, False
+        size, rowid = self._bytes(), self._connection.last_insert_rowid()
+        changed = changes != 0 or (size, rowid) != (self._size, self._rowid)
+        self._size, self._rowid = size, rowid
+        return size, changed
+
+    def _bytes(self) -> int:
+        return (self._internal.number(PAGE_COUNT) - self._internal.number(FREELIST_COUNT)) * self._page_bytes

@@ -1,0 +1,85 @@
+"""Stop a query that has timed out, or was cancelled or interrupted."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.machine import boottime
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.cancellation import cancelled_queries
+from raylite.policies.errors import Cancelled, Error, LimitExceeded
+
+_QUERY_ADVICE: Final = (
+    "Add an index, split the work or set a longer timeout. "
+    "A statement can run until its query or transaction times out."
+)
+_IMPORT_ADVICE: Final = "Import the data as several smaller SQL files."
+
+
+class Deadline:
+    """The deadline of the query on one connection. Any thread may call `interrupt` and `expire`.
+
+    Attributes:
+        ends_at: The `boottime` at which the query times out. Infinite between queries.
+        error: Why the query was stopped, if it was.
+        check_import: Set during an import. It is polled, and raises to abort the import.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._started_at = 0.0
+        self._number = 0
+        self.ends_at = math.inf
+        self.error: Error | None = None
+        self.check_import: Callable[[], None] | None = None
+
+    def start(self, now: float, seconds: float, number: int) -> None:
+        """Start timing a query. `number` identifies it for cancellation."""
+        self.error = self.check_import = None
+        self._started_at, self._number = now, number
+        self.ends_at = now + max(0.0, seconds)
+
+    def clear(self) -> None:
+        """Stop timing, because the query has ended."""
+        self.ends_at, self.check_import = math.inf, None
+
+    def check(self, now: float) -> None:
+        """Raise if the query must not start another statement."""
+        if self.error is not None:
+            raise self.error
+        if self._number in cancelled_queries:
+            raise Cancelled("the query")
+        if now > self.ends_at:
+            raise self._timeout_error()
+
+    def should_stop(self, now: float) -> bool:
+        """Return whether the running statement must stop, and if so set `error`. For SQLite's progress handler."""
+        if self._number in cancelled_queries:
+            self.error = Cancelled("the query")
+            return True
+        if self.check_import is not None:
+            try:
+                self.check_import()
+            except Error as error:
+                self.error = error
+                return True
+        if now <= self.ends_at:
+            return False
+        self.error = self._timeout_error()
+        return True
+
+    def interrupt(self, error: Error) -> None:
+        """Make the running statement roll back at its next step, and the query fail with `error`."""
+        self.error = error
+        self._connection.interrupt()
+
+    def expire(self) -> None:
+        """Interrupt the running statement with a timeout error."""
+        self.interrupt(self._timeout_error())
+
+    def _timeout_error(self) -> Error:
+        took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
+        advice = _QUERY_ADVICE if self.check_import is None else _IMPORT_ADVICE
+        return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)

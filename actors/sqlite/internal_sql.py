@@ -1,0 +1,70 @@
+"""The statements that the engine itself runs, which bypass the authorizer."""
+
+from __future__ import annotations
+
+import secrets
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.actors.sqlite.authorizer import (
+    DEFAULTS,
+    Authorizer,
+)
+
+_ATTEMPTS: Final = 3
+_SECRET: Final = secrets.token_hex(8)
+"""Keeps a user's SQL from matching an internal statement in the statement cache."""
+BEGIN: Final = f"BEGIN IMMEDIATE -- {_SECRET}"
+COMMIT: Final = f"COMMIT -- {_SECRET}"
+SAVEPOINT: Final = f"SAVEPOINT s_{_SECRET}"
+RELEASE: Final = f"RELEASE s_{_SECRET}"
+ROLLBACK_TO: Final = f"ROLLBACK TO s_{_SECRET}"
+PAGE_COUNT: Final = f"PRAGMA page_count -- {_SECRET}"
+FREELIST_COUNT: Final = f"PRAGMA freelist_count -- {_SECRET}"
+_SCHEMA: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_SECRET}"
+_CACHEABLE: Final = frozenset((BEGIN, COMMIT, SAVEPOINT, RELEASE, PAGE_COUNT, FREELIST_COUNT, _SCHEMA))
+
+
+class InternalSql:
+    """Runs internal statements on one connection. It raises APSW's errors.
+
+    Only SQL that contains the secret is cached. SQLite does not authorize a cached statement again, so a user could
+    otherwise bypass the authorizer by sending the same text.
+    """
+
+    def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
+        self._connection, self._authorizer = connection, authorizer
+
+    def once(self, sql: str) -> list[Row]:
+        """Run a statement and return its rows."""
+        self._authorizer.own = True
+        try:
+            return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE))
+        finally:
+            self._authorizer.own = False
+
+    def repeatable(self, sql: str) -> list[Row]:
+        """Run an idempotent statement, and retry it if an interrupt meant for a user's query stops it."""
+        for _ in range(_ATTEMPTS):
+            try:
+                return self.once(sql)
+            except apsw.InterruptError:
+                continue
+        return self.once(sql)
+
+    def read_schema(self) -> None:
+        """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""
+        self.repeatable(_SCHEMA)
+
+    def number(self, sql: str) -> int:
+        """Run a statement and return the single integer that it selects."""
+        value = self.repeatable(sql)[0][0]
+        assert isinstance(value, int)
+        return value
+
+    def restore_settings(self) -> None:
+        """Reset every setting that a user's PRAGMA can change."""
+        for statement in DEFAULTS:
+            self.repeatable(statement)

@@ -1,0 +1,103 @@
+"""Limit the rows and bytes that one query returns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.statement_cache import CompiledStatement
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import LimitExceeded
+
+_ADVICE: Final = "Return fewer rows or columns in each query, for example with LIMIT."
+_STATEMENT_BYTES: Final = 256
+"""The size charged for each statement of a script, in addition to its rows."""
+_LONG_NAMES_CHARACTERS: Final = 4096
+"""Column names count toward the result size once their total length exceeds this."""
+_WIDE_COLUMNS: Final = 32
+"""A result with more columns than this has a lower limit for each value."""
+
+
+class ResultLimits:
+    """Counts the results of the query on one connection, and stops the query when they exceed a limit.
+
+    A running statement is interrupted rather than reset, because resetting it would commit what it wrote.
+
+    Attributes:
+        bytes: The size of the results so far.
+        is_wide: Whether the limit for each value is lowered.
+    """
+
+    def __init__(self, connection: Connection, deadline: Deadline, config: Config) -> None:
+        self._connection, self._deadline, self._config = connection, deadline, config
+        self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
+        self._rows = self.bytes = self._name_bytes_per_row = 0
+        self._is_d1 = self.is_wide = False
+
+    def start(self) -> None:
+        """Reset the counts for a new query."""
+        if self.is_wide:  # the previous query failed before it returned rows
+            self.restore_value_limit()
+        self._rows = self.bytes = self._name_bytes_per_row = 0
+        self._max_bytes, self._is_d1 = self._config.result_bytes, False
+
+    def apply_d1_limits(self) -> None:
+        """Apply the HTTP API's limits to the current query."""
+        self._max_bytes, self._is_d1 = min(self._max_bytes, limits.D1_RESULT_BYTES), True
+
+    def add_script_statement(self) -> None:
+        """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
+        self.bytes += _STATEMENT_BYTES
+        if self.bytes > self._max_bytes:
+            raise self._too_large()
+
+    def add_columns(self, compiled: CompiledStatement) -> None:
+        """Count a statement's column names if they are long, and limit each value if there are many columns.
+
+        SQLite can share one value between columns, but Python copies it for each. A row is allocated before it can
+        be counted, so SQLite must enforce a limit that makes it fit in memory.
+        """
+        count, names = len(compiled.columns), compiled.name_characters
+        self._name_bytes_per_row = 0
+        if count <= _WIDE_COLUMNS and names <= _LONG_NAMES_CHARACTERS and not self.is_wide:
+            return
+        self.is_wide = count > _WIDE_COLUMNS
+        if self._is_d1:  # D1's responses repeat the names in every row
+            self._name_bytes_per_row = names
+        most = max(1 << 20, _WIDE_COLUMNS * limits.VALUE_BYTES // count) if self.is_wide else limits.ROW_BYTES
+        self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
+        self.bytes += names
+        if self.bytes > self._max_bytes:
+            self._deadline.interrupt(self._too_large())
+
+    def add_row(self, row: Row) -> None:
+        """Count one row of the running statement."""
+        self._rows += 1
+        self.bytes += row_bytes(row) + self._name_bytes_per_row
+        if self.bytes > self._max_bytes:
+            self._deadline.interrupt(self._too_large())
+        elif self._rows > self._max_rows:
+            self._deadline.interrupt(LimitExceeded("the result", self._rows, self._max_rows, "rows", _ADVICE))
+
+    def restore_value_limit(self) -> None:
+        """Undo the lower limit that `add_columns` set."""
+        self.is_wide = False
+        self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
+
+    def _too_large(self) -> LimitExceeded:
+        return LimitExceeded("the result", self.bytes, self._max_bytes, "bytes", _ADVICE)
+
+
+def row_bytes(row: Row) -> int:
+    """Return an upper bound for the row's encoded size."""
+    size = 5 + 9 * len(row)
+    for value in row:
+        if isinstance(value, str):
+            size += len(value) if value.isascii() else len(value.encode())
+        elif isinstance(value, bytes):
+            size += len(value)
+    return size

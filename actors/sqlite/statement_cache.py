@@ -1,0 +1,43 @@
+"""Remember what is known about compiled statements, so that repeated SQL is not inspected again."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raylite.actors.sqlite.connection import STATEMENTS_KEPT
+from raylite.policies import limits
+
+
+class CompiledStatement(msgspec.Struct, frozen=True):
+    """What is known about a statement once SQLite has compiled it.
+
+    Attributes:
+        sql: The statement's text.
+        columns: The names of its result columns.
+        readonly: Whether it leaves the database unchanged.
+        changes_schema: Whether it is a schema statement.
+        reads_rows: Whether it must read the rows that it returns or changes.
+        counts_changes: Whether SQLite's change counter covers everything that it writes.
+        name_characters: The total length of the column names.
+    """
+
+    sql: str
+    columns: tuple[str, ...]
+    readonly: bool
+    changes_schema: bool
+    reads_rows: bool
+    counts_changes: bool
+    name_characters: int
+
+
+class StatementCache(dict[str, CompiledStatement]):
+    """Statements by SQL text. Each is also in APSW's statement cache, so it can run without the execution trace."""
+
+    def add(self, sql: str, compiled: CompiledStatement) -> None:
+        """Cache a statement that APSW has just cached, if it is a short query or row change."""
+        # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
+        is_plain = compiled.counts_changes and (compiled.columns or not compiled.readonly)
+        if is_plain and len(sql) <= limits.REMEMBERED_TEXT_CHARACTERS:
+            if len(self) >= STATEMENTS_KEPT // 2:  # stay well within APSW's cache
+                self.clear()
+            self[sql] = compiled

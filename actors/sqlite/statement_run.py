@@ -1,0 +1,54 @@
+"""The rows and metadata that one statement produces."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raylite.actors.sqlite.apsw_types import Row
+from raylite.actors.sqlite.row_estimates import estimate_rows
+from raylite.actors.sqlite.statement_cache import CompiledStatement
+from raylite.policies.query import Rows, StatementMeta
+
+
+class StatementRun:
+    """One run of a statement. The rows accumulate while it runs, and the counters are set when it finishes."""
+
+    __slots__ = (
+        "changed", "changes", "compiled", "duration", "last_row_id", "own_changes", "rows", "scanned", "size",
+        "started",
+    )  # fmt: skip
+
+    def __init__(self, compiled: CompiledStatement, started: float, changes: int) -> None:
+        self.compiled, self.started, self.changes = compiled, started, changes
+        self.rows: list[Row] = []
+        self.changed = False
+        self.scanned = self.last_row_id = self.own_changes = 0
+        self.size: int | None = None
+        self.duration = 0.0
+
+    def add(self, other: StatementRun) -> None:
+        """Add the counters of another run of the same statement."""
+        self.duration += other.duration
+        self.changes += other.changes
+        self.own_changes += other.own_changes
+        self.scanned += other.scanned
+        self.last_row_id, self.changed = other.last_row_id, self.changed or other.changed
+        self.size = other.size
+
+    def result(self, size_after: int) -> Rows:
+        """Return the statement's result. `size_after` is the database size, unless the run measured its own."""
+        read, written = estimate_rows(
+            self.compiled, self.scanned, len(self.rows), self.changes, self.own_changes
+        )
+        meta = StatementMeta(
+            self.duration * 1000, self.changes, self.last_row_id, self.changed,
+            size_after if self.size is None else self.size, read, written, self.own_changes,
+        )  # fmt: skip
+        return Rows(self.compiled.columns, self.rows, meta)
+
+
+def mark_changed(done: Iterable[StatementRun]) -> None:
+    """Flag the statements that wrote in a transaction that changed the database. D1 measures its own flags."""
+    for one in done:
+        if one.size is None:
+            one.changed = not one.compiled.readonly and (one.changes > 0 or not one.compiled.counts_changes)
