@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.config import checked_config
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
@@ -60,12 +61,13 @@ class LocalSystem:
         self._ending: set[asyncio.Task[None]] = set()
         self._is_stopping = False
 
-    async def start(self) -> Settings:
-        """Founds the system, or goes on with that of this directory; raises as `start_system`."""
+    async def start(self, overrides: Mapping[str, float] | None = None) -> Settings:
+        """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(data_format.check, self._directory.path)
         self._directory.own()
         await asyncio.to_thread(self._directory.await_journals)
+        checked_config(overrides, self._directory.read_config())  # fail before anything is changed
         record = self._directory.record((self._directory.holding(),))
         key, cold = (
             derive_key(record.secret.encode(), record.system_id),
@@ -73,7 +75,18 @@ class LocalSystem:
         )
         path, regions = str(self._directory.path), Regions()
         retention = self._directory.retention(0)
-        settings = Settings(record.system_id, path, key, regions, False, (HERE,), cold, 0.0, retention)
+        settings = Settings(
+            record.system_id,
+            path,
+            key,
+            regions,
+            False,
+            (HERE,),
+            cold,
+            0.0,
+            retention,
+            self._directory.update_config(overrides),
+        )
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for number, name in enumerate(names):
             self._begin_follower(name, os.path.join("followers", str(number)), settings)

@@ -8,7 +8,7 @@ import shutil
 import threading
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import cache, partial
 from pathlib import Path
@@ -23,8 +23,10 @@ from raylite.actors.cluster import data_format, final_upload, handles, nodes, sy
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.local import LocalSystem, surroundings
+from raylite.actors.executor import to_daemon_thread
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import DEFAULT_CONFIG, Config, check_running_config, checked_overrides
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -80,6 +82,7 @@ def init(
     cold: str = "",
     hibernate: float = limits.HIBERNATE_SECONDS,
     retention: float = 0,
+    settings: Mapping[str, float] | Config | None = None,
 ) -> None:
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
@@ -101,13 +104,17 @@ def init(
         hibernate: The number of idle seconds after which a database hibernates. 0 disables hibernation.
         retention: The number of days of history to keep for time travel. 0 keeps the previous setting, or selects 30
             days on the first start.
+        settings: Timeouts and limits, as a mapping such as `{"transaction_seconds": 120}` or as a `Config`. They are
+            stored in the data directory, and a setting that the mapping omits keeps its previous value. If raylite is
+            already running, the given values must match its settings.
 
     Raises:
         Unreachable: The Ray cluster or raylite did not respond.
         Unauthorized: This process does not have the secret token that the cluster uses for authentication.
         InvalidName: A region's name or coordinates are invalid.
-        ParameterError: `cold`, `hibernate` or `retention` is invalid.
-        NotAllowed: This process was forked from a process that was already connected to raylite.
+        ParameterError: `cold`, `hibernate`, `retention` or `settings` is invalid.
+        NotAllowed: This process was forked from a process that was already connected to raylite, or `settings`
+            differs from the settings of the running system.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
 
     Example:
@@ -118,9 +125,11 @@ def init(
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
+    overrides = checked_overrides(settings)
     with _process.lock, ExitStack() as undo:
         if _process.settings is not None:
             if _process.local or nodes.cluster_name() in ("", _process.cluster):
+                check_running_config(overrides, _process.settings.config)
                 return
             _process.started_ray = False  # that Ray has ended, and this one is the caller's
             shutdown()
@@ -139,8 +148,11 @@ def init(
             cold=cold,
             hibernate_seconds=seconds,
             retention_seconds=kept,
+            overrides=overrides,
         )
-        _process.settings = system.running_settings() or _start(path, cold, start)
+        joined = system.running_settings() or _start(path, cold, start)
+        check_running_config(overrides, joined.config)
+        _process.settings = joined
         undo.pop_all()
 
 
@@ -188,7 +200,9 @@ class Running:
             shutdown()
 
 
-def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
+def local(
+    data_dir: str | os.PathLike[str] | None = None, *, settings: Mapping[str, float] | Config | None = None
+) -> Running:
     """Start a complete raylite system inside this process, without Ray, for tests, notebooks and scripts.
 
     Later calls to `connect` use this system. All followers share one disk, so the data does not survive the loss of
@@ -197,6 +211,7 @@ def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
     Args:
         data_dir: The directory in which to store the data permanently. `raylite up --data` can open this directory
             later. The default is a temporary directory that is deleted when the system stops.
+        settings: Timeouts and limits. See `init`.
 
     Returns:
         A context manager that stops the system on exit. `shutdown` and the exit of the main thread also stop the
@@ -204,6 +219,7 @@ def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
 
     Raises:
         NotAllowed: This process is already connected to raylite, or was forked from a connected process.
+        ParameterError: `settings` is invalid.
 
     Example:
         ```python
@@ -214,6 +230,7 @@ def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
+    overrides = checked_overrides(settings)
     with _process.lock, ExitStack() as undo:
         if _process.settings is not None:
             raise NotAllowed(
@@ -226,7 +243,7 @@ def local(data_dir: str | os.PathLike[str] | None = None) -> Running:
         path = _process.temporary or system.data_directory(data_dir)
         _process.joined_as, _process.local = os.getpid(), LocalSystem(path)
         _process.around = surroundings(_process.local)
-        found = background.run(_process.local.start(), limits.START_SECONDS)
+        found = background.run(_process.local.start(overrides), limits.START_SECONDS)
         _process.settings = msgspec.structs.replace(
             found, data_dir=str(path / "elsewhere")
         )  # asked, not read
@@ -363,7 +380,7 @@ async def connect_async(
         assert asyncio.run(count_orders()) == 2
         ```
     """
-    joined = await asyncio.to_thread(settings)
+    joined = await to_daemon_thread(settings)
     here = region or own_region(joined)
     if region:
         await check_region(joined, region)
@@ -374,7 +391,7 @@ async def connect_async(
 
 async def create_database(name: str, *, location_hint: str = "", replication: str = "auto") -> DatabaseEntry:
     """Makes a database; raises `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
-    joined = await asyncio.to_thread(settings)
+    joined = await to_daemon_thread(settings)
     arguments = name, location_hint, own_region(joined), replication
     with handles.changing(name):
         entry: DatabaseEntry = await _process.around.call(
@@ -448,6 +465,8 @@ async def _find(name: str, *, create: bool, hint: str, near: str) -> DatabaseEnt
 
 async def _ask_registry(method: str, *arguments: str) -> DatabaseEntry:
     """What the registry answers; while it, or a follower that it needs, is starting again it is asked again."""
+    config = _process.settings.config if _process.settings else DEFAULT_CONFIG
+    quorum_seconds = min(config.query_seconds, limits.START_SECONDS)
     began = time.monotonic()
     deadline = began + limits.START_SECONDS
     while True:
@@ -457,7 +476,7 @@ async def _ask_registry(method: str, *arguments: str) -> DatabaseEntry:
                 REGISTRY, method, *arguments, seconds=max(0.1, left)
             )
         except (Unreachable, NoQuorum) as error:
-            patience = limits.QUERY_SECONDS if isinstance(error, NoQuorum) else limits.START_SECONDS
+            patience = quorum_seconds if isinstance(error, NoQuorum) else limits.START_SECONDS
             if time.monotonic() >= began + patience:
                 raise
             await asyncio.sleep(limits.RETRY_SECONDS)

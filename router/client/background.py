@@ -14,11 +14,14 @@ from typing import TypeVar
 
 import uvloop
 
+from raylite.actors.executor import DaemonExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown
 
 T = TypeVar("T")
 _TURN_SECONDS = 0.5
+_EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
+"""The size of asyncio's own default executor."""
 
 
 class Background:
@@ -37,6 +40,7 @@ class Background:
         with self._lock:
             if self._loop is None:
                 self._loop = uvloop.new_event_loop()
+                self._loop.set_default_executor(DaemonExecutor(_EXECUTOR_THREADS, "raylite"))
                 self._thread = threading.Thread(
                     target=_serve, args=(self._loop,), name="raylite", daemon=True
                 )

@@ -35,7 +35,7 @@ class Runtime:
         caller = self.caller(region)
         router = Router(entry.name, region, caller, caller)
         admin = DatabaseAdmin(entry, self.settings.config, self.around, self.routing, self.open)
-        return AsyncDatabase(router, entry.database_id, admin)
+        return AsyncDatabase(router, entry.database_id, admin, self.settings.config.query_seconds)
 
     def caller(self, region: str) -> Caller:
         """Return the caller that all clients in `region` share."""

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
+import raylite
 from raylite.actors.cluster.local import HERE, LocalSystem, surroundings
 from raylite.actors.registry.catalogue import Catalogue
 from raylite.actors.storage.generation import Generation
@@ -29,6 +30,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.system import REGISTRY, Settings, primary_name
+from raylite.router.client import api
 from raylite.router.client.runtime import Runtime
 
 TEST = """
@@ -314,3 +316,20 @@ def test_a_program_may_end_without_leaving_it() -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "x\n", "")
+
+
+def test_settings_apply_and_are_stored(tmp_path: Path) -> None:
+    with raylite.local(tmp_path, settings={"query_seconds": 7}):
+        assert asyncio.run(raylite.connect_async("shop", create=True)).seconds == 7
+        raylite.init(settings=raylite.Config(query_seconds=7))
+        with pytest.raises(NotAllowed, match="query_seconds from 7 to 8"):
+            raylite.init(settings={"query_seconds": 8})
+    with raylite.local(tmp_path, settings={"result_rows": 5}):
+        assert api.settings().config == raylite.Config(query_seconds=7, result_rows=5)
+
+
+@pytest.mark.parametrize("start", [raylite.init, raylite.local])
+def test_invalid_settings_start_nothing(tmp_path: Path, start: Callable[..., object]) -> None:
+    with pytest.raises(ParameterError, match="not a setting"):
+        start(data_dir=tmp_path, settings={"query_secs": 7})
+    assert not list(tmp_path.iterdir())

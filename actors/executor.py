@@ -1,0 +1,84 @@
+"""A thread pool that keeps working after the main thread has returned.
+
+`ThreadPoolExecutor` rejects work from that moment, although the program's non-daemon threads may still use raylite,
+and `raylite.shutdown` runs later still. Code that can run in a user's process uses this pool instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import queue
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class DaemonExecutor(Executor):
+    """Runs calls on up to `max_workers` daemon threads, which start on demand and do not delay the process's exit."""
+
+    def __init__(self, max_workers: int, name: str) -> None:
+        self._max_workers, self._name = max_workers, name
+        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._workers: list[threading.Thread] = []
+        self._unfinished: set[Future[Any]] = set()
+        self._is_shut_down = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule a call. Raise `RuntimeError` after `shutdown`."""
+        future: Future[T] = Future()
+        with self._lock:
+            if self._is_shut_down:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            if len(self._workers) <= len(self._unfinished) and len(self._workers) < self._max_workers:
+                worker = threading.Thread(
+                    target=self._work, name=f"{self._name}_{len(self._workers)}", daemon=True
+                )
+                worker.start()
+                self._workers.append(worker)
+            self._unfinished.add(future)
+            self._calls.put((future, partial(fn, *args, **kwargs)))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """End the threads once the scheduled calls have run. See `Executor.shutdown`."""
+        with self._lock:
+            self._is_shut_down = True
+            cancelled = list(self._unfinished) if cancel_futures else []
+        for future in cancelled:
+            future.cancel()
+        for _ in self._workers:
+            self._calls.put(None)
+        if wait:
+            for worker in self._workers:
+                worker.join()
+
+    def _work(self) -> None:
+        while (call := self._calls.get()) is not None:
+            self._run(*call)
+            del call  # an idle thread must not keep the arguments and the result alive
+
+    def _run(self, future: Future[T], work: Callable[[], T]) -> None:
+        try:
+            if future.set_running_or_notify_cancel():
+                future.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - the future's owner receives it
+            future.set_exception(error)
+        finally:
+            with self._lock:
+                self._unfinished.discard(future)
+
+
+async def to_daemon_thread(work: Callable[[], T]) -> T:
+    """As `asyncio.to_thread`, for an event loop whose default executor belongs to the user."""
+    executor = DaemonExecutor(1, "raylite-call")
+    try:
+        return await asyncio.wrap_future(executor.submit(contextvars.copy_context().run, work))
+    finally:
+        executor.shutdown(wait=False)
