@@ -25,6 +25,7 @@ from raylite.actors.sqlite.authorizer import (
     keeps_compiled,
 )
 from raylite.actors.sqlite.cancellation import cancel
+from raylite.actors.sqlite.cancellation import cancelled_queries as _cancelled
 from raylite.actors.sqlite.commits import Commits
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
@@ -37,7 +38,7 @@ from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
 from raylite.policies.query import Mode, Statement, Value, is_small
 
-__all__ = ["Tracer", "cancel", "row_bytes"]
+__all__ = ["Tracer", "_cancelled", "cancel", "row_bytes"]
 
 _PROGRESS_STEPS: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""
