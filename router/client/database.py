@@ -12,30 +12,25 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from raylite.actors.transfers import Stop
-from raylite.policies import limits
 from raylite.policies.catalogue import Fork
-from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
+from raylite.policies.errors import ParameterError
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.transfer import Kind
+from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
-from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
-from raylite.router.client.statements import (
+from raylite.router.client.parameters import Bindable, checked, seconds_of
+from raylite.router.client.results import (
     Asked,
-    AsyncPast,
-    AsyncStatement,
-    Bindable,
-    PrimaryAsker,
     Result,
-    SessionAsker,
-    batch_of,
-    checked,
     results_of,
-    seconds_of,
 )
-from raylite.router.query.errand import Router
+from raylite.router.client.session_order import SessionAsker
+from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
+from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
+from raylite.router.query.router import Router
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.exporting import Exporter
 from raylite.router.transfer.formats import export_kind
@@ -65,14 +60,20 @@ class AsyncDatabase:
         router: Router,
         database_id: str,
         desk: Desk,
-        seconds: float = limits.QUERY_SECONDS,
+        seconds: float | None = None,
     ) -> None:
+        seconds = router.config.query_seconds if seconds is None else seconds
         self.name, self.region, self.seconds = router.name, router.region, seconds
         self._router, self._desk = router, desk
         self._asker = PrimaryAsker(router, database_id, seconds)
 
     def __repr__(self) -> str:
         return f"<database {self.name} from {self.region}>"
+
+    @property
+    def asker(self) -> Asker:
+        """Internal: the object that runs the queries."""
+        return self._asker
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
@@ -124,7 +125,9 @@ class AsyncDatabase:
 
         See `Database.run_transaction`.
         """
-        return await run_transaction(self.transaction, work, seconds_of(timeout, self.seconds))
+        return await run_transaction(
+            self.transaction, work, seconds_of(timeout, self.seconds, self._router.config)
+        )
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
         """Return a read-only view of the database at an earlier bookmark or time. See `Database.at`."""
@@ -171,7 +174,7 @@ class AsyncDatabase:
                 "the `tables`, `schema` and `data` options apply only to SQL exports",
                 "Omit these options, or export to a .sql file.",
             )
-        stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
+        stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
         bookmark = await self._newest(min(max(stop.left, 0.001), self.seconds))
         exporter = Exporter(self._router, self._asker.database_id, bookmark, stop, progress or _unwatched)
         return await exporter.run(target, form, chosen)
@@ -180,17 +183,13 @@ class AsyncDatabase:
         self, path: str | PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
-        stop = Stop(seconds_of(timeout, limits.LONGEST_QUERY_SECONDS))
+        stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
         importer = Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
         return await importer.run(Path(fspath(path)))
 
     async def _newest(self, seconds: float) -> str:
-        """A bookmark that covers all that was acknowledged by now."""
-        try:
-            asked = await self._asker.ask(Mode.RUN, (Text("SELECT 1"),), seconds)
-        except OutcomeUnknown as error:
-            what = f"cannot start the export of database {self.name!r}"
-            raise Unreachable(what, error.reason, "Try the export again later.") from error
+        """Return a bookmark that includes every write acknowledged so far."""
+        asked = await self._asker.ask(Mode.RUN, (Text("SELECT 1"),), seconds)
         return asked.answer.bookmark
 
     async def info(self) -> DatabaseInfo:
@@ -204,7 +203,7 @@ async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = 
 
 
 def _unwatched(step: Step) -> None:
-    """Tells nobody."""
+    """Ignore a progress report."""
 
 
 class DatabaseInfo(msgspec.Struct, frozen=True):
@@ -232,28 +231,28 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
 
 
 class Desk(Protocol):
-    """Who knows about a database what its queries do not tell."""
+    """The administrative operations on one database."""
 
     async def describe(self) -> DatabaseInfo:
-        """Where it is, and how its actors are."""
+        """Return the database's placement and the status of its actors."""
         ...
 
     async def moment(self, time_us: int) -> str:
-        """The bookmark of the newest entry that is not later."""
+        """Return the bookmark of the last write at or before a time."""
         ...
 
     async def restore(self, bookmark: str) -> Restored:
-        """Makes it what it was at that bookmark."""
+        """Restore the database to its state at a bookmark."""
         ...
 
     async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
-        """A new database that begins as this one was at that bookmark, "" for now."""
+        """Create a database from the state at a bookmark, or from the current state if the bookmark is empty."""
         ...
 
     async def verify(self) -> Verified:
-        """Compares it with what cold storage gives."""
+        """Compare the database with a copy that is rebuilt from cold storage."""
         ...
 
     async def span(self) -> TimeSpan:
-        """How far back it can be read."""
+        """Return the range of history that is available for time travel."""
         ...

@@ -1,8 +1,7 @@
-"""Sessions, and the transactions that callers hold open, awaited.
+"""The asyncio API for sessions and interactive transactions.
 
-A session asks one query after the other (docs/internals/architecture.md). A transaction reads, decides and writes at
-the primary, whose other writes wait for its end; or nothing of it was. Its COMMIT is a write like any other: sent again
-under its key if the answer is lost, and applied once at most.
+A session runs one query at a time. A transaction runs on the primary, where other writes wait until it ends. COMMIT is
+an ordinary write: if its response is lost, it is sent again with the same idempotency key and applied at most once.
 """
 
 # ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
@@ -26,19 +25,17 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
+from raylite.router.client.askers import Asker
 from raylite.router.client.deprecated import answer_mode
-from raylite.router.client.statements import (
+from raylite.router.client.parameters import checked, counted, seconds_of
+from raylite.router.client.results import (
     Asked,
-    AsyncStatement,
     Result,
-    SessionAsker,
     asked_of,
-    batch_of,
-    checked,
-    counted,
-    recalled,
-    seconds_of,
 )
+from raylite.router.client.session_order import SessionAsker, recalled
+from raylite.router.client.statements import AsyncStatement, batch_of
+from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
 _NAME_BYTES: Final = 16
@@ -52,6 +49,11 @@ class AsyncSession:
 
     def __init__(self, asker: SessionAsker) -> None:
         self._asker = asker
+
+    @property
+    def asker(self) -> Asker:
+        """Internal: the object that runs the queries."""
+        return self._asker
 
     @property
     def bookmark(self) -> str:
@@ -109,74 +111,103 @@ class AsyncSession:
 
 
 class TransactionAsker:
-    """Asks the primary within one transaction, a query at a time, in order. session: which sees all that this one sees.
+    """Runs the queries of one interactive transaction on the primary, one at a time and in order.
 
-    `_steps`: queries that were sent, the first of which began it; `_lost`: why nothing of it will ever take effect;
-    `_commits`: its COMMIT was sent.
+    The first query begins the transaction. The session sees every state that the transaction sees.
+
+    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_commits` is
+    true once COMMIT was sent. `_callers` counts the tasks that hold or await `_lock`.
     """
 
     def __init__(self, session: SessionAsker) -> None:
         self._router, self._seconds, self._session = session.router, session.seconds, session
-        self.database_id = session.database_id
+        self.database_id, self.config = session.database_id, session.config
+        self.database_name = session.router.name
         self._name, self._steps = machine.here.token(_NAME_BYTES), 0
-        self._turn = asyncio.Lock()
+        self._lock, self._callers = asyncio.Lock(), 0
         self._lost: Error | None = None
         self.is_over = self._commits = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
-        """None: see `Asker.read`."""
+        """Return None, because a transaction's reads run on the writer's connection."""
         return None
 
-    async def ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float | None) -> Asked:
-        """The answer. After an error of the statement itself the transaction goes on without what that did.
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """Run a query in the transaction. See `Asker.ask`.
 
-        After any other it is lost: nothing of it took effect. That also holds if the caller is cancelled. An error that
-        keeps the first statement from running is its own: the transaction has not begun.
+        After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
+        transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
+        Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
-        left = seconds_of(seconds, self._seconds)
-        began = boottime()
+        left = seconds_of(seconds, self._seconds, self.config)
+        self._callers += 1
         try:
-            async with asyncio.timeout(left):
-                await self._turn.acquire()
+            if self._callers == 1:  # the lock is free, so the usual case needs no timer
+                await self._lock.acquire()
+            else:
+                left = await self._wait_for_lock(left)
+            try:
+                if self._session.doubts and not (self._steps or self.is_over or self._lost):
+                    left = await self._session.settle(left)
+                return await self._ask(mode, statements, left)
+            finally:
+                self._lock.release()
+        finally:
+            self._callers -= 1
+
+    async def _wait_for_lock(self, seconds: float) -> float:
+        """Wait for the transaction's earlier queries, and return the seconds that remain."""
+        deadline = boottime() + seconds
+        try:
+            async with asyncio.timeout(seconds):
+                await self._lock.acquire()
         except TimeoutError:
             raise Unreachable(
                 f"database {self._router.name!r}",
                 "the query timed out waiting for an earlier query in the same transaction",
                 "Wait for the earlier query to finish, then try again.",
             ) from None
-        try:
-            left = max(0.001, left - (boottime() - began))
-            if not (self._steps or self.is_over or self._lost):
-                left = await self._session.settle(left)
-            return await self._ask(mode, statements, left)
-        finally:
-            self._turn.release()
+        return max(0.001, deadline - boottime())
+
+    def abort(self, reason: str) -> None:
+        """Roll back, so that later queries and the commit raise `TransactionLost`."""
+        if not self.is_over and not self._commits:
+            self._leave()
+            self._lost = TransactionLost(self._router.name, reason)
 
     async def commit(self, seconds: float | None) -> None:
-        """Makes it take effect; nothing is sent for a transaction that has not begun. It is over, whatever comes."""
+        """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
         try:
-            if self._steps or self.is_over:
+            if self._steps or self.is_over or self._lost:
                 await self.ask(Mode.COMMIT, (Statement("COMMIT"),), seconds)
         finally:
-            if not self._commits:  # it was lost before, or had no time
+            if (
+                not self._commits
+            ):  # the transaction was already lost, or the commit timed out before it was sent
                 self._leave()
             self.is_over = True
 
     def roll_back(self) -> None:
-        """Ends it, and waits for nothing: whoever does not hear of it takes it back as well."""
+        """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
         if not self.is_over:
             self._leave()
         self.is_over = True
 
     def _leave(self) -> None:
-        """Tells the primary, if it has begun."""
+        """Send ROLLBACK if the transaction has begun."""
         if self._steps:
             query = self._query(Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CLOSE_SECONDS)
             reply = self._router.begin(query).reply
             reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
     def _query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
-        """Its next one."""
+        """Build the transaction's next query."""
         seen, step = self._session.state.text, self._steps
         self._steps += 1
         return Query(
@@ -194,40 +225,43 @@ class TransactionAsker:
         # This error stands unless a response arrives.
         self._lost = TransactionLost(self._router.name, "the client interrupted a running statement")
         self._commits = mode is Mode.COMMIT
-        reply, errand = None, None
+        reply, request = None, None
         try:
-            errand = self._router.begin(self._query(mode, statements, seconds))
-            reply = await errand.reply
+            request = self._router.begin(self._query(mode, statements, seconds))
+            reply = await request.reply
             self._session.saw(reply.answer.bookmark)
             asked = asked_of(reply)
             if asked.answer.wrote and self._session.recalls:
-                self._session.recalls = recalled(errand.query, asked.answer, self._session.recalls)
+                self._session.recalls = recalled(request.query, asked.answer, self._session.recalls)
         except Invalid:
             self._lost = None
-            if reply is None and self._steps == 1:  # it was not even sent: the next one begins
+            if (
+                reply is None and self._steps == 1
+            ):  # nothing was sent, so the next query begins the transaction
                 self._steps = 0
             raise
         except asyncio.CancelledError:
-            if errand is not None and self._commits:
-                self._session.lose(errand.query)
+            if request is not None and self._commits:
+                self._session.lose(request.query)
             self._leave()
-            if errand is not None:
-                await errand.abandon()
+            if request is not None:
+                await request.abandon()
             raise
         except Error as error:
-            if errand is not None and error.may_have_applied and mode is Mode.COMMIT:
-                self._session.lose(errand.query)
-                self._leave()  # it may never come, and others wait for the end of what is open
+            if request is not None and error.may_have_applied and mode is Mode.COMMIT:
+                self._session.lose(request.query)
+                self._leave()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
             is_first = self._steps == 1
-            if not isinstance(error, TransactionLost):  # then the primary has ended it
+            if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._leave()
-            if is_first and not error.may_have_applied:  # it may be tried again, as another one
+            if is_first and not error.may_have_applied:  # a retry begins a new transaction
                 self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
             self._lost = TransactionLost(self._router.name, reason)
-            raise self._lost from error
+            # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
+            raise self._lost from (None if isinstance(error, OutcomeUnknown) else error)
         self._lost = None
         return asked
 
@@ -241,6 +275,11 @@ class AsyncTransaction:
 
     def __init__(self, asker: TransactionAsker) -> None:
         self._asker = asker
+
+    @property
+    def asker(self) -> TransactionAsker:
+        """Internal: the object that runs the queries."""
+        return self._asker
 
     @property
     def is_over(self) -> bool:
@@ -290,7 +329,7 @@ class AsyncTransaction:
 async def run_transaction(
     begin: Callable[[], AsyncTransaction], work: Callable[[AsyncTransaction], Awaitable[T]], seconds: float
 ) -> T:
-    """What the work returns, in a transaction of its own; again in a new one if that was lost, for so long."""
+    """Run `work` in a transaction and commit. After `TransactionLost`, retry for at most `seconds`."""
     until = boottime() + seconds
     while True:
         try:

@@ -8,63 +8,104 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
 from raylite.policies import limits
-from raylite.policies.errors import TransactionLost
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Answer, Mode, Value
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.policies.status import Restored, TimeSpan, Verified
+from raylite.router.client.askers import Asker
 from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.moments import Moment
-from raylite.router.client.sessions import AsyncSession, AsyncTransaction
-from raylite.router.client.statements import (
+from raylite.router.client.parameters import Bindable, checked, counted, seconds_of, with_rows
+from raylite.router.client.results import (
     Asked,
-    AsyncPast,
-    AsyncStatement,
-    Bindable,
     Result,
     Row,
     as_lists,
     first_of,
     results_of,
-    seconds_of,
 )
+from raylite.router.client.sessions import AsyncSession, AsyncTransaction, TransactionAsker
+from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
+from raylite.router.query.write import WritePermit
 from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 
 __all__ = ["Database", "Past", "Session", "Statement", "Transaction", "background"]
 
 T = TypeVar("T")
 _LEAST_SECONDS = 0.001
-"""What is left for the background loop when a thread has used up its time."""
+"""The timeout that the background loop gets if a blocking read has used up the whole timeout."""
 
 
 class _Waiting:
-    """What databases, sessions and statements have in common. seconds: for a query whose caller names none."""
+    """Runs the queries of a blocking object on the background loop. `seconds` is the default timeout."""
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+    def __init__(self, asker: Asker, seconds: float) -> None:
+        self._asker, self._seconds = asker, seconds
 
-    def _wait(self, ask: Callable[[float], Coroutine[object, object, T]], timeout: float | None) -> T:
-        seconds = seconds_of(timeout, self._seconds)
-        return background.run(ask(seconds), seconds + limits.THREAD_GRACE_SECONDS)
+    def _timeout(self, timeout: float | None) -> float:
+        return seconds_of(timeout, self._seconds, self._asker.config)
+
+    def _wait(
+        self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
+    ) -> T:
+        """Run a query other than COMMIT, and raise `OutcomeUnknown` only if it was sent as a write.
+
+        `Background.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
+        """
+        seconds, permit = self._timeout(timeout), WritePermit()
+        try:
+            return background.run(ask(seconds, permit), seconds + limits.THREAD_GRACE_SECONDS)
+        except OutcomeUnknown as error:
+            if isinstance(self._asker, TransactionAsker):
+                _call_soon(partial(self._asker.abort, error.reason))
+                raise TransactionLost(self._asker.database_name, error.reason) from None
+            if permit.revoke():
+                raise Unreachable(error.database, error.reason) from None
+            raise
+
+    def _batch(self, statements: Iterable[Statement], timeout: float | None) -> list[Result]:
+        return self._wait(partial(batch_of, self._asker, [one.inner for one in statements]), timeout)
+
+    async def _run(self, mode: Mode, texts: Sequence[Text], seconds: float, permit: WritePermit) -> Asked:
+        return await self._asker.ask(mode, counted(texts), seconds, permit)
+
+
+def _run_read_only(work: Coroutine[object, object, T], seconds: float) -> T:
+    """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
+    try:
+        return background.run(work, seconds)
+    except OutcomeUnknown as error:
+        raise Unreachable(error.database, error.reason) from None
+
+
+def _call_soon(callback: Callable[[], None]) -> None:
+    """Schedule a rollback on the background loop. If the loop has ended, so have its connections and transactions."""
+    if (loop := background.running) is not None:
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(callback)
 
 
 class Statement(_Waiting):
     """An immutable SQL statement with its bound values, created by `prepare`. A statement can run any number of times.
 
     A statement runs on the `Database`, `Session`, `Transaction` or `Past` object whose `prepare` method created it.
-    SQLite interrupts a statement after 30 seconds of execution, even if the `timeout` argument is larger.
+    A statement can run until its timeout expires. The default timeout is the `query_seconds` setting, and the largest
+    permitted timeout is the `max_query_seconds` setting.
     """
 
     def __init__(self, inner: AsyncStatement, seconds: float) -> None:
-        super().__init__(seconds)
+        super().__init__(inner.asker, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:
@@ -174,8 +215,9 @@ class Statement(_Waiting):
             assert result.meta.changes == 2
             ```
         """
-        given = [*rows]  # on this thread: a generator may ask raylite itself
-        return self._wait(lambda seconds: self._inner.run_many(given, timeout=seconds), timeout)
+        text = with_rows(self.sql, rows)  # on this thread, because a generator may itself run queries
+        asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
+        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
     def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...
@@ -227,8 +269,8 @@ class Statement(_Waiting):
         return as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
 
     def _ask(self, timeout: float | None) -> Asked:
-        """Its answer: this thread gets it by itself if that can be, else the background loop does."""
-        seconds = seconds_of(timeout, self._seconds)
+        """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
+        seconds = self._timeout(timeout)
         until = boottime() + seconds
         return self._inner.read(seconds) or self._wait(
             self._inner.ask, max(_LEAST_SECONDS, until - boottime())
@@ -245,7 +287,7 @@ class Session(_Waiting):
     """
 
     def __init__(self, inner: AsyncSession, seconds: float) -> None:
-        super().__init__(seconds)
+        super().__init__(inner.asker, seconds)
         self._inner = inner
 
     @property
@@ -272,8 +314,7 @@ class Session(_Waiting):
 
         See `Database.batch` for the arguments and errors.
         """
-        inner = [one.inner for one in statements]
-        return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
+        return self._batch(statements, timeout)
 
     def transaction(self) -> Transaction:
         """Create a transaction on the primary. After the commit, the session's queries see the transaction's writes.
@@ -316,11 +357,11 @@ class Session(_Waiting):
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
         mode = answer_mode(mode, together, after, self.see)
-        seconds = seconds_of(timeout, self._seconds)
+        seconds = self._timeout(timeout)
         until = boottime() + seconds
-        return self._inner.read(texts, seconds, mode=mode) or self._wait(
-            lambda left: self._inner.answer(texts, mode=mode, timeout=left),
-            max(_LEAST_SECONDS, until - boottime()),
+        return (
+            self._inner.read(texts, seconds, mode=mode)
+            or self._wait(partial(self._run, mode, texts), max(_LEAST_SECONDS, until - boottime())).answer
         )
 
 
@@ -338,14 +379,13 @@ class Transaction(_Waiting):
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
-        super().__init__(seconds)
+        super().__init__(inner.asker, seconds)
         self._inner = inner
 
     def __del__(self) -> None:
-        """One that everybody has forgotten is taken back at once: other writes wait for its end."""
-        if not self._inner.is_over and (loop := background.running) is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has ended, and all connections with it
-                loop.call_soon_threadsafe(self._inner.leave)
+        """Roll back an abandoned transaction at once, because other writes wait for it."""
+        if not self._inner.is_over:
+            _call_soon(self._inner.leave)
 
     def __enter__(self) -> Self:
         return self
@@ -373,12 +413,11 @@ class Transaction(_Waiting):
         After an SQL error, the batch is rolled back and the transaction stays open. See `Database.batch` for the
         arguments and errors.
         """
-        inner = [one.inner for one in statements]
-        return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
+        return self._batch(statements, timeout)
 
     def answer(self, texts: Sequence[Text], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
-        return self._wait(lambda seconds: self._inner.answer(texts, mode=mode, timeout=seconds), timeout)
+        return self._wait(partial(self._run, mode, texts), timeout).answer
 
     def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. The transaction cannot be used afterwards, even if the commit fails.
@@ -392,14 +431,18 @@ class Transaction(_Waiting):
             OutcomeUnknown: The transaction may or may not have been committed.
             ParameterError: `commit` or `rollback` was already called.
         """
-        self._wait(lambda seconds: self._inner.commit(timeout=seconds), timeout)
+        seconds = self._timeout(timeout)
+        background.run(self._inner.commit(timeout=seconds), seconds + limits.THREAD_GRACE_SECONDS)
 
     def rollback(self) -> None:
         """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
-        if background.is_here:  # a finalizer's, which may run in the middle of anything
+        if background.is_here:  # called by a finalizer, which can interrupt any code on the loop
             background.loop.call_soon(self._inner.leave)
-        else:
+            return
+        try:
             background.run(self._inner.rollback(), limits.THREAD_GRACE_SECONDS)
+        except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
+            _call_soon(self._inner.leave)
 
 
 class Past(_Waiting):
@@ -410,7 +453,7 @@ class Past(_Waiting):
     """
 
     def __init__(self, inner: AsyncPast, seconds: float) -> None:
-        super().__init__(seconds)
+        super().__init__(inner.asker, seconds)
         self._inner = inner
         self.bookmark = inner.bookmark
 
@@ -426,8 +469,7 @@ class Past(_Waiting):
 
         See `Database.batch` for the arguments and errors.
         """
-        inner = [one.inner for one in statements]
-        return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
+        return self._batch(statements, timeout)
 
 
 class Database(_Waiting):
@@ -446,12 +488,18 @@ class Database(_Waiting):
     """
 
     def __init__(self, inner: AsyncDatabase) -> None:
-        super().__init__(inner.seconds)
+        super().__init__(inner.asker, inner.seconds)
         self._inner = inner
         self.name, self.region = inner.name, inner.region
 
     def __repr__(self) -> str:
         return repr(self._inner)
+
+    @property
+    def _maintenance_seconds(self) -> float:
+        """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
+        longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
+        return longest + limits.START_SECONDS
 
     def prepare(self, sql: str) -> Statement:
         """Create a statement that runs on the primary.
@@ -496,8 +544,7 @@ class Database(_Waiting):
             db.batch([change.bind(-1, "ada"), change.bind(1, "grace")])
             ```
         """
-        inner = [one.inner for one in statements]
-        return self._wait(lambda seconds: self._inner.batch(inner, timeout=seconds), timeout)
+        return self._batch(statements, timeout)
 
     def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. Stop at the first error.
@@ -519,7 +566,8 @@ class Database(_Waiting):
             db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
             ```
         """
-        return self._wait(lambda seconds: self._inner.exec(sql, timeout=seconds), timeout)
+        asked = self._wait(partial(self._run, Mode.SCRIPT, (checked(Mode.SCRIPT, sql),)), timeout)
+        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
         """Create a session, which reads from the nearest replica and always sees its own writes.
@@ -588,7 +636,7 @@ class Database(_Waiting):
             assert db.run_transaction(take_all) == 3
             ```
         """
-        until = boottime() + seconds_of(timeout, self._seconds)
+        until = boottime() + self._timeout(timeout)
         while True:
             try:
                 with self.transaction() as transaction:
@@ -623,7 +671,7 @@ class Database(_Waiting):
             ```
         """
         work = self._inner.at(moment, anywhere=anywhere)
-        inner = background.run(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+        inner = _run_read_only(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
         return Past(inner, self._seconds)
 
     def restore(self, moment: Moment) -> Restored:
@@ -651,9 +699,7 @@ class Database(_Waiting):
             print("To undo the restore, restore to", restored.undo)
             ```
         """
-        return background.run(
-            self._inner.restore(moment), limits.LONGEST_QUERY_SECONDS + limits.START_SECONDS
-        )
+        return background.run(self._inner.restore(moment), self._maintenance_seconds)
 
     def fork(self, name: str, moment: Moment | None = None) -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
@@ -701,7 +747,7 @@ class Database(_Waiting):
             assert not db.verify().problems
             ```
         """
-        return background.run(self._inner.verify(), limits.LONGEST_QUERY_SECONDS + limits.START_SECONDS)
+        return _run_read_only(self._inner.verify(), self._maintenance_seconds)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -712,7 +758,7 @@ class Database(_Waiting):
             NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
         """
-        return background.run(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+        return _run_read_only(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
 
     def export(
         self,
@@ -755,11 +801,11 @@ class Database(_Waiting):
             db.export("orders.sql", tables=["orders"], schema=False)
             ```
         """
-        seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
+        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.export(
             path, kind=kind, tables=tables, schema=schema, data=data, progress=progress, timeout=seconds
         )
-        return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
+        return _run_read_only(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def import_file(
         self, path: str | os.PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
@@ -793,7 +839,7 @@ class Database(_Waiting):
             copy.import_file("shop.sql")
             ```
         """
-        seconds = seconds_of(timeout, limits.LONGEST_QUERY_SECONDS)
+        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.import_file(path, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 
@@ -804,4 +850,4 @@ class Database(_Waiting):
             DatabaseNotFound: The database was deleted.
             Unreachable: raylite's registry of databases did not respond.
         """
-        return background.run(self._inner.info(), limits.START_SECONDS)
+        return _run_read_only(self._inner.info(), limits.START_SECONDS)

@@ -1,1 +1,1 @@
-"""The way of one query to an actor and back."""
+"""Routing of one query to a primary or replica, with retries."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import enum
 import math
+import traceback
 from collections.abc import Callable
 
 import pytest
 from tests.unit.router_world import (
-    FAR,
+    DATABASE,
     HANG,
+    NAME,
     NEAR,
     PRIMARY,
     READ,
@@ -24,6 +26,7 @@ from tests.unit.router_world import (
 from tests.unit.virtual_loop import now, run
 
 from raylite.policies import limits
+from raylite.policies.config import Config
 from raylite.policies.errors import (
     BookmarkError,
     ConstraintError,
@@ -36,11 +39,15 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
     StorageFull,
+    TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import Answer, Mode, Query, Rows, Statement, Value
+from raylite.policies.query import NEEDS_WRITER, Answer, Mode, Query, Rows, Statement, Value
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.statements import AsyncStatement, Bindable, Result
+from raylite.router.client.parameters import Bindable
+from raylite.router.client.results import Result
+from raylite.router.client.statements import AsyncStatement
+from raylite.router.query.router import Router
 
 
 class Number(enum.IntEnum):
@@ -165,8 +172,8 @@ def test_first_of_a_column_that_a_write_does_not_give_says_that_it_has_written()
 
 def test_meta_says_who_served_and_what_was_done() -> None:
     world = World()
-    world.on(NEAR, Unreachable("it", "gone"))
-    world.on(FAR, Unreachable("it", "gone"))
+    world.on(PRIMARY, Unreachable("it", "gone"))
+    world.on(PRIMARY, Unreachable("it", "gone"))
     meta = run(world.database().with_session().prepare(WRITE).run()).meta
     assert (meta.served_by, meta.served_by_region, meta.served_by_primary) == (PRIMARY, "enam", True)
     assert (meta.changes, meta.last_row_id, meta.changed_db, meta.size_after) == (1, 7, True, 8192)
@@ -273,7 +280,7 @@ def test_an_error_that_carries_a_bookmark_moves_the_session() -> None:
     async def scenario() -> None:
         world = World()
         session = world.database().with_session()
-        world.on(NEAR, failed(ConstraintError("UNIQUE constraint failed: t.a", 2067), 5))
+        world.on(PRIMARY, failed(ConstraintError("UNIQUE constraint failed: t.a", 2067), 5))
         with pytest.raises(ConstraintError):
             await session.prepare(WRITE).run()
         assert session.bookmark == mark(5)
@@ -376,7 +383,7 @@ def test_a_write_that_is_cancelled_goes_on_and_the_next_query_waits_and_sees_it(
     async def scenario() -> None:
         world = World()
         session = world.database().with_session()
-        world.on(NEAR, After(3.0, Answer([rows(())], mark(4), PRIMARY, "enam", True, True)))
+        world.on(PRIMARY, After(3.0, Answer([rows(())], mark(4), PRIMARY, "enam", True, True)))
         write = asyncio.create_task(session.prepare(WRITE).run())
         await asyncio.sleep(1)
         write.cancel()
@@ -396,13 +403,13 @@ def test_after_a_write_of_unknown_outcome_the_session_goes_on() -> None:
     async def scenario() -> None:
         world = World()
         session = world.database().with_session()
-        world.on(NEAR, NoReply("it", "the connection ended"))
+        world.on(PRIMARY, NoReply("it", "the connection ended"))
         world.on(PRIMARY, StorageFull("/data", "no space left"))
         with pytest.raises(OutcomeUnknown):
             await session.prepare(WRITE).run()
         await session.prepare(READ).all()
         await session.prepare(READ).all()
-        assert world.actors == [NEAR, PRIMARY, PRIMARY, NEAR, NEAR]
+        assert world.actors == [PRIMARY, PRIMARY, PRIMARY, NEAR, NEAR]
         lost, settled = world.asked[1][1], world.asked[2][1]
         assert (settled.key, settled.repeated) == (lost.key, True), (
             "the primary settles first what came of it"
@@ -435,7 +442,7 @@ def test_a_cancelled_write_that_never_ends_holds_its_session_up_to_its_deadline_
     async def scenario() -> None:
         world = World()
         session = world.database().with_session()
-        world.on(NEAR, HANG)
+        world.on(PRIMARY, HANG)
         began = now()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
@@ -457,3 +464,57 @@ def test_errors_are_raised_as_the_actor_meant_them() -> None:
 
 def query_of(one: AsyncStatement) -> Query:
     return Query("", Mode.RUN, (Statement(one.sql),), "", 1.0)
+
+
+def test_timeouts_follow_the_config() -> None:
+    world = World()
+    config = Config(query_seconds=90.0, max_query_seconds=7200.0)
+    read = AsyncDatabase(Router(NAME, "weur", world, world, config), DATABASE, world).prepare(READ)
+    run(read.all())
+    run(read.all(timeout=7200))
+    assert [one.seconds for _, one, _ in world.asked] == [90.0, 7200.0]
+    with pytest.raises(LimitExceeded, match="7,200"):
+        run(read.all(timeout=7201))
+
+
+def test_session_resolves_a_read_that_became_an_in_doubt_write() -> None:
+    async def scenario() -> None:
+        world = World()
+        session = world.database().with_session()
+        world.on(NEAR, NEEDS_WRITER)
+        world.on(PRIMARY, HANG)
+        with pytest.raises(OutcomeUnknown):
+            await session.prepare(READ).all()
+        await session.prepare(READ).all()
+        write, settle = world.asked[1][1], world.asked[2][1]
+        assert (settle.mode, settle.key) == (Mode.SETTLE, write.key)
+
+    run(scenario())
+
+
+def test_select_that_times_out_in_a_transaction_mentions_no_possible_write() -> None:
+    async def scenario() -> None:
+        world = World()
+        world.on(PRIMARY, HANG)
+        with pytest.raises(TransactionLost) as caught:
+            async with world.database().transaction() as transaction:
+                await transaction.prepare(READ).all(timeout=1)
+        assert "may or may not" not in "".join(traceback.format_exception(caught.value))
+        assert not world.asked[0][1].expect_read
+        await asyncio.sleep(1)
+        assert world.asked[-1][1].mode is Mode.ROLLBACK
+
+    run(scenario())
+
+
+def test_concurrent_transaction_queries_run_in_order_and_keep_their_timeouts() -> None:
+    async def scenario() -> None:
+        world = World()
+        transaction = world.database().transaction()
+        read = transaction.prepare(READ)
+        world.on(PRIMARY, After(3.0, world.answer(query_of(read))))
+        found = await asyncio.gather(read.all(), read.all(timeout=1), read.all(), return_exceptions=True)
+        assert [type(one) for one in found] == [Result, Unreachable, Result]
+        assert ([one.step for _, one, _ in world.asked], world.most_under_way) == ([0, 1], 1)
+
+    run(scenario())

@@ -11,11 +11,19 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.unit.router_world import NEAR, PRIMARY, READ, WRITE, Once, World, failed, mark
+from tests.unit.router_world import HANG, NEAR, PRIMARY, READ, WRITE, Once, World, failed, mark
 
 from raylite.policies import limits
-from raylite.policies.errors import NoReply, OutcomeUnknown, ParameterError, StatementError, StorageFull
-from raylite.policies.query import Mode, Query, Statement
+from raylite.policies.errors import (
+    NoReply,
+    OutcomeUnknown,
+    ParameterError,
+    StatementError,
+    StorageFull,
+    TransactionLost,
+    Unreachable,
+)
+from raylite.policies.query import NEEDS_WRITER, Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.client import api, sync
@@ -110,7 +118,7 @@ def test_databases_of_many_threads_share_one_loop(world: World, background: Back
 def test_an_interrupt_ends_the_wait_and_the_session_stays_usable_and_in_order(world: World) -> None:
     session = database(world).with_session()
     interrupted = threading.Event()
-    world.on(NEAR, Once(interrupted, world.answer(_query())))
+    world.on(PRIMARY, Once(interrupted, world.answer(_query())))
     killer = threading.Thread(target=_interrupt_when, args=(lambda: world.under_way,))
     killer.start()
     with pytest.raises(KeyboardInterrupt):
@@ -126,7 +134,7 @@ def test_an_interrupt_ends_the_wait_and_the_session_stays_usable_and_in_order(wo
 def test_an_interrupted_query_whose_turn_has_not_come_never_runs(world: World) -> None:
     session = database(world).with_session()
     interrupted = threading.Event()
-    world.on(NEAR, Once(interrupted, world.answer(_query())))
+    world.on(PRIMARY, Once(interrupted, world.answer(_query())))
     with ThreadPoolExecutor(1) as threads:
         first = threads.submit(session.prepare(WRITE).run)
         wait_until(lambda: world.under_way)
@@ -242,7 +250,7 @@ def test_a_lost_answer_is_unknown_and_within_its_time(world: World) -> None:
     world.on(PRIMARY, NoReply("it", "the connection ended"), StorageFull("/data", "no space left"))
     began = time.monotonic()
     with pytest.raises(OutcomeUnknown):
-        database(world).prepare(WRITE).run(timeout=limits.QUERY_SECONDS)
+        database(world).prepare(WRITE).run(timeout=30)
     assert time.monotonic() - began < SOON
 
 
@@ -264,3 +272,41 @@ def test_a_coroutine_that_exits_ends_its_caller_alone(background: Background) ->
     with pytest.raises(SystemExit):
         background.run(leave(), SOON)
     assert background.run(asyncio.sleep(0, "goes on"), SOON) == "goes on"
+
+
+@pytest.mark.parametrize(
+    ("sql", "needs_writer", "expected"),
+    [(READ, False, Unreachable), (READ, True, OutcomeUnknown), (WRITE, False, OutcomeUnknown)],
+)
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_shutdown_reports_an_unknown_outcome_only_for_a_write(
+    world: World, sql: str, needs_writer: bool, expected: type[Exception], in_batch: bool
+) -> None:
+    db = database(world)
+    world.on(PRIMARY, *[NEEDS_WRITER] * needs_writer, HANG)
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(lambda: db.batch([db.prepare(sql)]) if in_batch else db.prepare(sql).all())
+        wait_until(lambda: len(world.asked) > needs_writer)
+        sync.background.stop()
+        assert type(waiting.exception(SOON)) is expected
+
+
+def test_select_on_a_blocked_loop_mentions_no_possible_write(
+    world: World, background: Background, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db, unblock = database(world), threading.Event()
+    transaction, other = db.transaction(), db.transaction()
+    transaction.prepare(WRITE).run()
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "THREAD_GRACE_SECONDS", 0.01)
+        background.loop.call_soon_threadsafe(unblock.wait, SOON)
+        with pytest.raises(Unreachable, match="Nothing was applied"):
+            db.prepare(READ).all(timeout=0.01)
+        with pytest.raises(TransactionLost):
+            transaction.prepare(READ).all(timeout=0.01)
+        with pytest.raises(TransactionLost), other:
+            other.prepare(READ).all(timeout=0.01)
+    unblock.set()
+    with pytest.raises(TransactionLost):
+        transaction.commit()
+    assert Mode.COMMIT not in [one.mode for _, one, _ in world.asked]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -27,8 +28,10 @@ from tests.unit.router_world import (
 from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import (
+    Cancelled,
     Corrupt,
     DatabaseNotFound,
     Error,
@@ -45,8 +48,10 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.query import Answer, Mode, Query, Statement
-from raylite.router.query.errand import Reply, Router
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement
+from raylite.router.query.ports import Reply
+from raylite.router.query.router import Router
+from raylite.router.query.write import WritePermit
 
 GONE = Unreachable("it", "no such actor")
 LOST = NoReply("it", "the connection ended")
@@ -119,11 +124,9 @@ def test_a_policy_that_names_strangers_or_nobody_leads_to_the_primary() -> None:
     assert world.actors == [PRIMARY]
 
 
-def test_a_text_that_was_a_write_goes_straight_to_the_primary_the_next_time() -> None:
+def test_write_goes_straight_to_the_primary() -> None:
     world = World()
     ask(world, query(WRITE))
-    assert world.actors == [NEAR]
-    ask(world, query(WRITE), query(WRITE))
     assert world.actors == [PRIMARY]
 
 
@@ -187,9 +190,9 @@ def test_asking_again_ends_at_the_deadline_and_pauses_in_between() -> None:
 
 def test_nobody_is_asked_after_the_deadline() -> None:
     world = World()
-    world.on(NEAR, After(2.0 + limits.ANSWER_GRACE_SECONDS / 2, GONE))
+    world.on(PRIMARY, After(2.0 + limits.ANSWER_GRACE_SECONDS / 2, GONE))
     assert isinstance(fail(world, query(WRITE, seconds=2.0)), Unreachable)
-    assert world.actors == [NEAR]
+    assert world.actors == [PRIMARY]
 
 
 def test_a_missing_quorum_is_waited_for_a_while_and_then_told() -> None:
@@ -226,15 +229,17 @@ def test_a_query_too_large_to_be_sent_is_not_asked_of_others() -> None:
 # Perhaps run
 
 
-@pytest.mark.parametrize("actor", [NEAR, PRIMARY])
+@pytest.mark.parametrize("primary", [False, True])
 @pytest.mark.parametrize(
     "lost", [LOST, failed(OutcomeUnknown(NAME, "not confirmed"), 4)], ids=["lost", "unknown"]
 )
-def test_a_write_that_may_have_run_is_sent_again_to_the_primary_with_its_key(actor: str, lost: Step) -> None:
+def test_a_write_that_may_have_run_is_sent_again_to_the_primary_with_its_key(
+    primary: bool, lost: Step
+) -> None:
     world = World()
-    world.on(actor, lost)
-    assert ask(world, query(WRITE, primary=actor == PRIMARY)).attempts == 2
-    assert world.actors == [actor, PRIMARY]
+    world.on(PRIMARY, lost)
+    assert ask(world, query(WRITE, primary=primary)).attempts == 2
+    assert world.actors == [PRIMARY, PRIMARY]
     first, second = (one for _, one, _ in world.asked)
     assert len(first.key) == KEY_BYTES
     assert (first.repeated, second.repeated) == (False, True)
@@ -297,11 +302,11 @@ def test_a_write_that_nobody_remembers_is_unknown_if_another_attempt_may_have_ru
     assert world.actors == [PRIMARY, PRIMARY]
 
 
-@pytest.mark.parametrize("actor", [NEAR, PRIMARY])
-def test_the_only_attempt_is_made_again_with_what_was_seen_by_now(actor: str) -> None:
+@pytest.mark.parametrize("primary", [False, True])
+def test_the_only_attempt_is_made_again_with_what_was_seen_by_now(primary: bool) -> None:
     world = World()
-    world.on(actor, failed(KeyForgotten(NAME), 9))
-    ask(world, query(WRITE, primary=actor == PRIMARY))
+    world.on(PRIMARY, failed(KeyForgotten(NAME), 9))
+    ask(world, query(WRITE, primary=primary))
     assert [(one.since, one.repeated) for _, one, _ in world.asked] == [("", False), (mark(9), False)]
 
 
@@ -397,7 +402,7 @@ def test_a_primary_that_is_silent_or_gone_is_reported_again_and_again() -> None:
 def test_nobody_is_reported_for_a_replica_that_is_silent() -> None:
     world = World()
     world.on(NEAR, HANG)
-    fail(world, query(READ))
+    ask(world, query(READ))
     assert world.reported == []
 
 
@@ -521,7 +526,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
     doubt = False
     for actor, sent, at in world.asked:
         assert sent.repeated == doubt
-        assert not doubt or actor == PRIMARY
+        assert actor == PRIMARY
         step = given_steps[actor].pop(0) if given_steps.get(actor) else None
         too_late = isinstance(step, After) and at + step.seconds >= world.asked[0][2] + 30.0
         doubt = doubt or step in _POSSIBLY_RUN or step == After(7.0, LOST) or too_late
@@ -549,4 +554,77 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
 
     found = run(scenario())
     assert isinstance(found, Reply | Error)
-    assert not isinstance(found, OutcomeUnknown), "a read has no outcome that could be unknown"
+    error = (
+        from_failure(found.answer)
+        if isinstance(found, Reply) and isinstance(found.answer, Failure)
+        else found
+    )
+    assert not isinstance(error, OutcomeUnknown)
+    assert "may have" not in str(error)
+    assert "may not have" not in str(error)
+
+
+# The read path
+
+
+@pytest.mark.parametrize("step", [HANG, LOST, failed(NoReply(PRIMARY, "the forwarded query got no reply"))])
+@pytest.mark.parametrize("primary", [False, True])
+def test_first_select_that_times_out_has_a_known_outcome(step: Step, primary: bool) -> None:
+    world = World()
+    for actor in (NEAR, FAR, PRIMARY):
+        world.on(actor, *[step] * 1000)
+    error = fail(world, query(READ, primary=primary))
+    assert type(error) is Unreachable
+    assert "Nothing was applied" in str(error)
+    assert all(one.expect_read and not one.key for _, one, _ in world.asked)
+
+
+@pytest.mark.parametrize(("sql", "expected"), [(READ, Unreachable), (WRITE, OutcomeUnknown)])
+def test_shutdown_leaves_only_a_write_in_doubt(sql: str, expected: type[Error]) -> None:
+    async def scenario() -> None:
+        world = World()
+        world.on(PRIMARY, HANG)
+        request = world.router().begin(query(sql, primary=True))
+        await asyncio.sleep(limits.READ_ATTEMPT_SECONDS + 1)
+        await request.abandon()
+        assert type(request.reply.exception()) is expected
+
+    run(scenario())
+
+
+def test_read_that_needs_the_writer_is_resent_as_a_write_with_the_remaining_time() -> None:
+    world = World()
+    world.on(NEAR, After(2.0, NEEDS_WRITER))
+    world.on(PRIMARY, LOST)
+    assert ask(world, query(READ, seconds=10.0)).attempts == 3
+    assert world.actors == [NEAR, PRIMARY, PRIMARY]
+    read, first, second = (one for _, one, _ in world.asked)
+    assert (read.expect_read, first.expect_read, first.seconds) == (True, False, 8.0)
+    assert (len(first.key), second.key, second.repeated) == (KEY_BYTES, first.key, True)
+    assert read.number == first.number
+
+
+@pytest.mark.parametrize("flag", [{"only_reads": True}, {"at": mark(1)}])
+def test_query_that_may_not_write_never_gets_a_key(flag: dict[str, object]) -> None:
+    world = World()
+    world.on(NEAR, NEEDS_WRITER)
+    world.on(PRIMARY, HANG)
+    assert type(fail(world, msgspec.structs.replace(query(WRITE), **flag))) is Unreachable
+    assert [(actor, one.key) for actor, one, _ in world.asked] == [(NEAR, b""), (PRIMARY, b"")]
+
+
+@pytest.mark.parametrize("revoked", [False, True])
+def test_read_whose_caller_gave_up_is_not_resent_as_a_write(revoked: bool) -> None:
+    async def scenario() -> None:
+        world, permit = World(), WritePermit()
+        world.on(NEAR, After(0.5, NEEDS_WRITER))
+        request = world.router().begin(query(READ), permit)
+        if revoked:
+            assert permit.revoke()
+        else:
+            request.cancel()
+        with pytest.raises(Cancelled):
+            await request.reply
+        assert world.actors == [NEAR]
+
+    run(scenario())

@@ -1,4 +1,4 @@
-"""Whose turn it is in a session, between the queries of its event loop and other threads that read by themselves."""
+"""The session lock, shared by tasks on an event loop and by threads that read directly."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ import pytest
 
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.router.client.statements import Turn
+from raylite.router.client.session_lock import SessionLock
 
 
-async def waiting(turn: Turn, count: int) -> list[asyncio.Task[float]]:
-    tasks = [asyncio.create_task(turn.wait(30)) for _ in range(count)]
+async def waiting(lock: SessionLock, count: int) -> list[asyncio.Task[float]]:
+    tasks = [asyncio.create_task(lock.acquire(30)) for _ in range(count)]
     await asyncio.sleep(0)
     return tasks
 
 
 def test_it_goes_to_those_who_wait_in_order_and_to_no_thread_before_them() -> None:
     async def scenario() -> None:
-        turn = Turn("db")
-        assert turn.take()
-        first, second = await waiting(turn, 2)
+        lock = SessionLock("db")
+        assert lock.try_acquire()
+        first, second = await waiting(lock, 2)
         for one in (first, second):
             assert not one.done()
-            turn.end()
-            assert not await asyncio.to_thread(turn.take), "somebody waits"
+            lock.release()
+            assert not await asyncio.to_thread(lock.try_acquire), "somebody waits"
             assert await one
-        turn.end()
-        assert await asyncio.to_thread(turn.take)
+        lock.release()
+        assert await asyncio.to_thread(lock.try_acquire)
 
     asyncio.run(scenario())
 
 
 def test_a_thread_that_ends_it_wakes_who_waits() -> None:
     async def scenario() -> None:
-        turn = Turn("db")
-        assert await asyncio.to_thread(turn.take)
-        (one,) = await waiting(turn, 1)
-        await asyncio.to_thread(turn.end)
+        lock = SessionLock("db")
+        assert await asyncio.to_thread(lock.try_acquire)
+        (one,) = await waiting(lock, 1)
+        await asyncio.to_thread(lock.release)
         assert await one
 
     asyncio.run(scenario())
@@ -49,35 +49,35 @@ def test_who_is_cancelled_or_waits_too_long_leaves_it_to_the_next(monkeypatch: p
     monkeypatch.setattr(limits, "WAITING_QUERIES", 2)
 
     async def scenario() -> None:
-        turn = Turn("db")
-        assert turn.take()
+        lock = SessionLock("db")
+        assert lock.try_acquire()
         with pytest.raises(Unreachable):
-            await turn.wait(0.0)
-        first, second = await waiting(turn, 2)
+            await lock.acquire(0.0)
+        first, second = await waiting(lock, 2)
         with pytest.raises(Overloaded):
-            await turn.wait(30)
-        turn.end()
-        first.cancel()  # it is its turn by now, or about to be
+            await lock.acquire(30)
+        lock.release()
+        first.cancel()  # it holds the lock by now, or is about to
         assert await second
-        third, fourth = await waiting(turn, 2)
+        third, fourth = await waiting(lock, 2)
         third.cancel()
         await asyncio.sleep(0)
-        turn.end()
+        lock.release()
         assert await fourth
 
     asyncio.run(scenario())
 
 
 def test_it_is_one_threads_at_a_time() -> None:
-    turn, inside, most = Turn("db"), [0], [0]
+    lock, inside, most = SessionLock("db"), [0], [0]
 
     def use() -> None:
         for _ in range(2000):
-            if turn.take():
+            if lock.try_acquire():
                 inside[0] += 1
                 most[0] = max(most[0], inside[0])
                 inside[0] -= 1
-                turn.end()
+                lock.release()
 
     threads = [threading.Thread(target=use) for _ in range(4)]
     for one in threads:

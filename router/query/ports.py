@@ -1,0 +1,103 @@
+"""The interfaces through which a router finds actors and sends queries to them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from raylite.actors.replica.near import NearCopy
+from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.routing import Candidate, RoutingPolicy
+from raylite.policies.transfer import TransferReply, TransferRequest
+
+
+class Route(msgspec.Struct, frozen=True):
+    """How to reach one database from one region.
+
+    Attributes:
+        database_id: The database's id.
+        primary: The primary's actor.
+        nearest: The actors that can serve a read, best first. The list includes the primary.
+    """
+
+    database_id: str
+    primary: str
+    nearest: list[str]
+
+    @classmethod
+    def ranked(
+        cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
+    ) -> Route:
+        """Build a route in the policy's order. Ignore actors that the policy invents, and always keep the primary."""
+        names = {one.actor for one in copies}
+        nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
+        return cls(database_id, primary, nearest if primary in nearest else [*nearest, primary])
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The response to a query.
+
+    Attributes:
+        answer: The result, or the error that the actor reported.
+        attempts: The number of times that the query was sent.
+        round_trip_ms: The duration of all attempts together.
+    """
+
+    answer: Answer | Failure
+    attempts: int
+    round_trip_ms: float
+
+
+class Transport(Protocol):
+    """Sends one query to one actor."""
+
+    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+        """Send a query as `ask` does, but without a task or a timeout. Return None if no connection is open."""
+        ...
+
+    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+        """Send a query and return the response. An error that the actor reports is returned as a `Failure`.
+
+        Raises:
+            NoReply: The actor may have received the query.
+            Error: Any other error means that the actor did not receive the query.
+        """
+        ...
+
+    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+        """Send a read and block for at most `seconds`. Return None after any error.
+
+        Any thread that does not run an event loop may call this method.
+        """
+        ...
+
+    def cancel(self, actors: Sequence[str], number: int) -> None:
+        """Ask the actors to cancel the query with this number. Do not wait for them."""
+        ...
+
+    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+        """Send one step of an export or import. Raise the actor's error, or an error of `ask`."""
+        ...
+
+
+class Directory(Protocol):
+    """Maps database names to routes."""
+
+    def known(self, name: str) -> Route | None:
+        """Return the cached route, if any. The same object is returned until the route changes."""
+        ...
+
+    async def route(self, name: str) -> Route:
+        """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
+        ...
+
+    def near(self, route: Route) -> NearCopy | None:
+        """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
+        ...
+
+    async def missed(self, name: str) -> None:
+        """Tell the registry that the database's primary is not responding. Never raise."""
+        ...

@@ -1,0 +1,290 @@
+"""What reads and writes share: the first attempt, the deadline, route lookups and cancellation."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import secrets
+import sys
+from collections.abc import Coroutine
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from raylite.actors import machine, tracing
+from raylite.actors.machine import boottime
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import (
+    DatabaseNotFound,
+    Error,
+    Interrupted,
+    NoQuorum,
+    NotPrimary,
+    OutcomeUnknown,
+    Unavailable,
+    Unreachable,
+)
+from raylite.policies.hints import SpeedHints
+from raylite.policies.query import Answer, Failure, Query
+from raylite.router.query.ports import Directory, Reply, Route, Transport
+
+RETRY: Final = Backoff(0.02, 0.5)
+SEE_STATUS: Final = "Run `raylite status` to see why the database is unavailable"
+SHUT_DOWN: Final = "the client shut down before the response arrived"
+
+_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
+_RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
+"""These pass quickly if followers are restarting or a routing table is in transit. Otherwise the caller must know."""
+_REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
+
+query_numbers: Final = count(1 << 47 | secrets.randbits(47))
+"""The ids that `raylite queries` shows. The random start keeps the ids of different processes apart."""
+
+Attempt = asyncio.Future[Answer | Failure]
+
+
+@dataclass(slots=True)
+class Destination:
+    """The state that all requests for one database share.
+
+    Attributes:
+        name: The database's name.
+        transport: Sends the queries.
+        directory: Finds the routes.
+        hints: Which reads were fast when they last ran.
+        newest: The newest bookmark in any response so far, or "".
+    """
+
+    name: str
+    transport: Transport
+    directory: Directory
+    hints: SpeedHints
+    newest: str = ""
+
+
+class Request(abc.ABC):
+    """One query and all attempts to send it.
+
+    Most queries need one message on an open connection. A callback handles that case, which is cheaper than a task.
+    A task takes over if there is no connection, or if the first attempt fails or is slow.
+
+    Attributes:
+        reply: The response, or an `Error` if none arrived. It is set shortly after the deadline at the latest.
+    """
+
+    _attempts = 0
+    _route: Route | None = None
+    _first: Attempt | None = None
+    _first_timer: asyncio.TimerHandle | None = None
+    _task: asyncio.Task[None] | None = None
+    _report_timer: asyncio.TimerHandle | None = None
+    _report: asyncio.Task[None] | None = None
+    _last_error: Error | None = None
+    reply: asyncio.Future[Reply]
+    _began: float
+    _began_precisely: float
+
+    def __init__(self, query: Query, destination: Destination) -> None:
+        self._query, self._destination = query, destination
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def query(self) -> Query:
+        """The query as it is sent, with its number and idempotency key."""
+        return self._query
+
+    def start(self) -> None:
+        """Send the query. The request then continues even if its caller stops waiting."""
+        loop, destination = self._loop, self._destination
+        self._began = loop.time()
+        self._began_precisely = boottime()  # uvloop's clock has a resolution of one millisecond
+        self.reply = loop.create_future()
+        if tracing.SDK in sys.modules:
+            self._query, span = tracing.begin(self._query, destination.name)
+            self.reply.add_done_callback(partial(tracing.end, span))
+        query = self._query
+        route = destination.directory.known(destination.name)
+        if route is not None and route.database_id == query.database:
+            self._first = destination.transport.start(self._first_actor(route), query)
+        if self._first is None:
+            self._start_task()
+            return
+        self._route, self._attempts = route, 1
+        self._first.add_done_callback(self._first_done)
+        self._first_timer = loop.call_later(min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_task)
+
+    def take_over(self, previous: Request) -> None:
+        """Continue a read that needs the writer, with the same reply, deadline and count of attempts."""
+        self.reply, self._attempts, self._route = previous.reply, previous._attempts, previous._route
+        self._began, self._began_precisely = previous._began, previous._began_precisely
+        self._last_error = Unreachable("the primary", "no time was left to send the query to the writer")
+        self._start_task()
+
+    def cancel(self) -> None:
+        """Ask the server to interrupt the query once it counts as a long one. `reply` is still set.
+
+        A write may have taken effect, or may still take effect.
+        """
+        if self.reply.done() and not self.reply.cancelled():
+            return
+        if self._loop.time() < (due := self._began + limits.LONG_QUERY_SECONDS):
+            self._loop.call_at(due, self.cancel)
+        elif self._route:
+            self._destination.transport.cancel(self._route.nearest, self._query.number)
+
+    async def abandon(self) -> None:
+        """Cancel the query and send no further attempt. A write that was sent may still take effect."""
+        self.cancel()
+        if self._first_timer is not None:
+            self._first_timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        elif self._first is not None:
+            self._first_timer = None
+            self._first.cancel()
+            await asyncio.gather(self._first, return_exceptions=True)
+
+    # What reads and writes do differently
+
+    @abc.abstractmethod
+    def _first_actor(self, route: Route) -> str:
+        """Return the actor that gets the first attempt."""
+
+    @abc.abstractmethod
+    async def _retry(self) -> Answer | Failure:
+        """Continue from the first attempt, if there was one, until there is a response. Raise the final error."""
+
+    @abc.abstractmethod
+    def _overdue_error(self) -> Error:
+        """Return the error for a request that was still waiting when the deadline and the grace period had passed."""
+
+    @abc.abstractmethod
+    def _shutdown_error(self) -> Error:
+        """Return the error for a request whose task was cancelled."""
+
+    # Completion
+
+    def _first_done(self, first: Attempt) -> None:
+        if self._task is not None or self._first_timer is None:
+            return
+        self._first_timer.cancel()
+        if first.cancelled() or first.exception() is not None or not isinstance(first.result(), Answer):
+            self._start_task()
+        else:
+            self._finish(first.result())
+
+    def _finish(self, answer: Answer | Failure) -> None:
+        if not self.reply.done():
+            self.reply.set_result(Reply(answer, self._attempts, 1000 * (boottime() - self._began_precisely)))
+        self._destination.newest = max(self._destination.newest, answer.bookmark)
+
+    def _fail(self, error: Exception) -> None:
+        if not self.reply.done():
+            self.reply.set_exception(error)
+
+    def _start_task(self) -> None:
+        self._task = self._loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            async with asyncio.timeout_at(self._deadline + limits.ANSWER_GRACE_SECONDS):
+                outcome: Answer | Failure | Error = await self._retry()
+        except TimeoutError:
+            outcome = self._overdue_error()
+        except Error as error:
+            outcome = error
+        except asyncio.CancelledError:
+            self._fail(self._shutdown_error())
+            raise
+        except Exception as error:  # a bug must not leave the caller waiting
+            self._fail(error)
+            raise
+        finally:
+            await self._clean_up()
+        if isinstance(outcome, Error):
+            self._fail(outcome)
+        else:
+            self._finish(outcome)
+
+    async def _clean_up(self) -> None:
+        if self._report_timer is not None:
+            self._report_timer.cancel()
+        if self._report is not None:
+            self._report.cancel()
+            await asyncio.gather(self._report, return_exceptions=True)
+
+    # Retries
+
+    async def _refresh_route(self) -> None:
+        """Look up the newest route. Keep the previous route if the lookup fails or finds another database."""
+        name = self._destination.name
+        try:
+            route = await self._destination.directory.route(name)
+        except (
+            Unavailable,
+            OutcomeUnknown,
+        ) as error:  # the unknown outcome is that of a wake-up, not of this query
+            self._last_error = error
+            return
+        if route.database_id == self._query.database:
+            self._route = route
+            return
+        self._last_error = DatabaseNotFound(name, route.database_id)
+        if not self._is_transient(self._last_error):
+            raise self._last_error
+
+    def _send(self, actor: str, *, repeated: bool = False) -> Coroutine[object, object, Answer | Failure]:
+        self._attempts += 1
+        if self._route is not None and actor == self._route.primary:
+            self._watch_primary(self._loop.time())
+        left = self._seconds_left()
+        query = msgspec.structs.replace(self._query, seconds=left, repeated=repeated)
+        return self._destination.transport.ask(actor, query, left)
+
+    def _is_transient(self, error: Error) -> bool:
+        """Return whether the same actor is worth another attempt after it rejected the query with this error."""
+        if isinstance(error, _RETRIED_BRIEFLY):
+            return self._loop.time() < self._began + limits.CONFIRM_SECONDS
+        return isinstance(error, _RETRIED_UNTIL_DEADLINE)
+
+    async def _back_off(self, failures: int) -> None:
+        """Sleep before the next attempt. Raise the timeout error if no time would be left for it."""
+        seconds = RETRY.delay(failures, machine.here.random())
+        if self._seconds_left() <= seconds:
+            raise self._timeout_error()
+        await asyncio.sleep(seconds)
+
+    def _timeout_error(self) -> Error:
+        """Return the error for a request that has no attempt in flight and no time for another."""
+        last = self._last_error or self._unreachable("the location of the primary is not known")
+        if not isinstance(last, _REPORTED_AS_TIMEOUT):
+            return last
+        reason = f"the query timed out after {self._query.seconds:g} s. Last error: {last.summary}"
+        return self._unreachable(reason, f"{SEE_STATUS}, then try again.")
+
+    def _unreachable(self, reason: str, advice: str = "") -> Unreachable:
+        return Unreachable(f"database {self._destination.name!r}", reason, advice)
+
+    @property
+    def _deadline(self) -> float:
+        return self._began + self._query.seconds
+
+    def _seconds_left(self) -> float:
+        return max(0.0, self._deadline - self._loop.time())
+
+    # Failure detection
+
+    def _watch_primary(self, since: float) -> None:
+        """Report the primary to the registry at intervals, for as long as this request has no response."""
+        if self._report_timer is None:
+            self._report_timer = self._loop.call_at(since + limits.MISSED_SECONDS, self._report_primary)
+
+    def _report_primary(self) -> None:
+        self._report_timer = self._loop.call_later(limits.MISSED_SECONDS, self._report_primary)
+        if self._report is None or self._report.done():
+            self._report = self._loop.create_task(self._destination.directory.missed(self._destination.name))

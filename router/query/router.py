@@ -1,0 +1,98 @@
+"""The entry point for all queries to one database. It chooses between the read path and the write path."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.errors import Cancelled
+from raylite.policies.hints import SpeedHints, looks_like_read
+from raylite.policies.query import Query
+from raylite.policies.transfer import TransferReply, TransferRequest
+from raylite.router.query.ports import Directory, Reply, Transport
+from raylite.router.query.read import ReadRequest, read_directly
+from raylite.router.query.request import Destination, Request
+from raylite.router.query.write import WritePermit, WriteRequest
+
+
+class Router:
+    """Routes the queries for one database. Except for `read`, all methods must be called on one event loop.
+
+    Attributes:
+        name: The database's name.
+        region: The client's region.
+        config: The system's timeouts and limits.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        region: str,
+        transport: Transport,
+        directory: Directory,
+        config: Config = DEFAULT_CONFIG,
+    ) -> None:
+        self.name, self.region, self.config = name, region, config
+        self._transport, self._directory = transport, directory
+        self._destination = Destination(name, transport, directory, SpeedHints())
+
+    async def ask(self, query: Query, permit: WritePermit | None = None) -> Reply:
+        """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
+
+        If the calling task is cancelled, a write may still take effect.
+
+        Args:
+            query: The query.
+            permit: Lets another thread prevent the query from being sent as a write.
+
+        Raises:
+            OutcomeUnknown: A write may have taken effect. A read never raises this error.
+            Error: No actor responded, and nothing was applied.
+        """
+        request = self.begin(query, permit)
+        try:
+            return await request.reply
+        except asyncio.CancelledError:
+            await request.abandon()
+            raise
+
+    def begin(self, query: Query, permit: WritePermit | None = None) -> Request:
+        """Start a query as `ask` does, and return the request without waiting for it."""
+        request: Request
+        needs_writer = query.transaction or query.key
+        if not needs_writer and (query.at or query.only_reads or looks_like_read(query)):
+            request = ReadRequest(query, self._destination, permit)
+        elif permit is None or permit.use():
+            request = WriteRequest(query, self._destination)
+        else:
+            raise Cancelled("the query")
+        request.start()
+        return request
+
+    def read(self, query: Query, seen: Bookmark | None, *, waits: bool) -> Reply | None:
+        """Try to run a read on the calling thread. Only SQL that was fast when it last ran is eligible.
+
+        The thread reads the nearest replica's file if the file is on this node. Otherwise it uses a blocking socket.
+
+        Args:
+            query: The query.
+            seen: The oldest state that the query may see.
+            waits: Whether the thread may block on a socket. A thread that runs an event loop must not.
+
+        Returns:
+            The reply, or None if the caller must use `ask`.
+        """
+        return read_directly(query, self._destination, self.region, seen, may_block=waits)
+
+    async def copies(self) -> list[str]:
+        """Return the actors of the primary and all usable replicas, nearest first."""
+        return (await self._directory.route(self.name)).nearest
+
+    async def primary(self) -> str:
+        """Return the primary's actor."""
+        return (await self._directory.route(self.name)).primary
+
+    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+        """Send one step of an export or import, without retries. See `Transport.request`."""
+        return await self._transport.request(actor, request, seconds)

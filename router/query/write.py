@@ -1,0 +1,173 @@
+"""The write path: one idempotency key, one attempt at a time, and only the primary.
+
+The primary recognizes a repeated write by its key, so a write whose response was lost can be sent again. A script
+consists of many transactions and has no key. If its response is lost, the caller gets `OutcomeUnknown`.
+
+The statements of an interactive transaction also take this path, because they run on the writer's connection.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Awaitable
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from raylite.actors import machine
+from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.stream.codec import from_failure
+from raylite.policies.errors import (
+    Cancelled,
+    Error,
+    KeyForgotten,
+    LimitExceeded,
+    NoReply,
+    NotAllowed,
+    OutcomeNotKept,
+    OutcomeUnknown,
+    ParameterError,
+    PartlyApplied,
+    StatementError,
+    TransactionLost,
+)
+from raylite.policies.query import Answer, Failure, Mode, Query
+from raylite.policies.retry import RetryEvent, RetryState
+from raylite.router.query.ports import Route
+from raylite.router.query.request import SEE_STATUS, SHUT_DOWN, Destination, Request, query_numbers
+
+FINAL_ERRORS: Final = (
+    StatementError,
+    NotAllowed,
+    LimitExceeded,
+    ParameterError,
+    Cancelled,
+    PartlyApplied,
+    OutcomeNotKept,
+    TransactionLost,
+)
+"""Errors that report the outcome of the write itself. The primary repeats them for the same key."""
+
+
+class WritePermit:
+    """Settles the race between a thread that gives up on a query and the event loop that sends it as a write.
+
+    The first of `use` and `revoke` succeeds, and the other fails.
+    """
+
+    def __init__(self) -> None:
+        self._taken = threading.Lock()
+
+    def use(self) -> bool:
+        """Return whether the query may be sent as a write."""
+        return self._taken.acquire(blocking=False)
+
+    def revoke(self) -> bool:
+        """Return whether the query was not sent as a write. If so, it never will be."""
+        return self._taken.acquire(blocking=False)
+
+
+class WriteRequest(Request):
+    """A query that may write. A query that already has a key is a further attempt at an in-doubt write."""
+
+    _state = RetryState.NOT_APPLIED
+    _doubt_reason = "the response to an earlier attempt at this write was lost"
+    _awaited_actor = ""
+
+    def __init__(self, query: Query, destination: Destination) -> None:
+        key, since = query.key, query.since
+        if key:
+            self._state = RetryState.IN_DOUBT
+        elif query.mode is not Mode.SCRIPT:
+            key, since = machine.here.token(KEY_BYTES), max(destination.newest, query.bookmark)
+        number = query.number or next(query_numbers)
+        query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
+        super().__init__(query, destination)
+
+    def _first_actor(self, route: Route) -> str:
+        return route.primary
+
+    async def _retry(self) -> Answer | Failure:
+        if self._first is not None:
+            assert self._route is not None, "the first attempt used this route"
+            self._watch_primary(self._began)
+            if (answer := await self._attempt(self._route.primary, self._first)) is not None:
+                return answer
+            await self._back_off(0)
+        for failures in count(self._first is not None):
+            await self._refresh_route()
+            if self._route is not None and self._seconds_left():
+                primary = self._route.primary
+                sending = self._send(primary, repeated=self._state is RetryState.IN_DOUBT)
+                if (answer := await self._attempt(primary, sending)) is not None:
+                    return answer
+            await self._back_off(failures)
+        raise AssertionError("unreachable: the deadline ends the loop")
+
+    async def _refresh_route(self) -> None:
+        try:
+            await super()._refresh_route()
+        except Error as error:  # the database was deleted, or this process has disconnected
+            if self._state is RetryState.IN_DOUBT:
+                raise self._unknown(self._doubt_reason) from error
+            raise
+
+    async def _attempt(self, actor: str, response: Awaitable[Answer | Failure]) -> Answer | Failure | None:
+        """Wait for one attempt. Return the final response, return None to retry, or raise the final error."""
+        self._state, self._awaited_actor = self._state.after(RetryEvent.SENT), actor
+        try:
+            outcome: Answer | Failure | Error = await response
+        except Error as raised:
+            outcome = raised
+        self._awaited_actor = ""
+        if isinstance(outcome, Answer):
+            self._state = self._state.after(RetryEvent.ANSWERED)
+            return outcome
+
+        error = from_failure(outcome) if isinstance(outcome, Failure) else outcome
+        if isinstance(error, OutcomeUnknown):
+            self._state = self._state.after(RetryEvent.LOST)
+            self._doubt_reason = error.reason if error.database == self._destination.name else error.summary
+            retry = bool(self._query.key)
+            if not retry and isinstance(error, NoReply):
+                raise self._unknown(error.summary) from error
+        elif isinstance(error, FINAL_ERRORS):
+            self._state, retry = self._state.after(RetryEvent.ANSWERED), False
+        else:
+            self._state = self._state.after(RetryEvent.REJECTED)
+            retry = self._is_transient(error)
+            if isinstance(error, KeyForgotten) and self._state is RetryState.NOT_APPLIED:
+                # No attempt has run, so the primary needs to search for the key only from this bookmark on.
+                retry = True
+                if isinstance(outcome, Failure):
+                    self._query = msgspec.structs.replace(self._query, since=outcome.bookmark)
+            if not retry and self._state is RetryState.IN_DOUBT:
+                raise self._unknown(self._doubt_reason) from error
+
+        if retry:
+            self._last_error = error
+            return None
+        if isinstance(outcome, Failure):
+            return outcome
+        raise error
+
+    def _timeout_error(self) -> Error:
+        if not self._state.is_uncertain:
+            return super()._timeout_error()
+        error = self._unknown(f"{self._doubt_reason}. {SEE_STATUS}")
+        error.__cause__ = self._last_error
+        return error
+
+    def _overdue_error(self) -> Error:
+        if not self._awaited_actor:
+            return self._timeout_error()
+        return self._unknown(
+            f"{self._awaited_actor} did not respond within {self._query.seconds:g} s. {SEE_STATUS}"
+        )
+
+    def _shutdown_error(self) -> Error:
+        return self._unknown(SHUT_DOWN) if self._state.is_uncertain else self._unreachable(SHUT_DOWN)
+
+    def _unknown(self, reason: str) -> OutcomeUnknown:
+        return OutcomeUnknown(self._destination.name, reason)
