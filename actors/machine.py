@@ -50,6 +50,12 @@ class Machine:
         """A flag that threads wait for."""
         return threading.Event()
 
+    def signal(self) -> threading.Lock:
+        """Return a held lock, which one thread releases to wake another. It costs less than an event."""
+        lock = threading.Lock()
+        lock.acquire()
+        return lock
+
     def condition(self) -> threading.Condition:
         """A lock, and waiting for what changes under it."""
         return threading.Condition()

@@ -59,6 +59,8 @@ LEASE_SECONDS = 2.0
 """Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
 LEASE_DRIFT_SECONDS = 0.2
 HEARTBEAT_SECONDS = 0.3
+TICK_SECONDS = 0.1
+"""Interval at which a primary checks its heartbeats and deadlines."""
 QUORUM_LOOK_SECONDS = LEASE_SECONDS / 8
 """A primary that has seen enough followers answer believes it for so long."""
 PEER_SILENCE_SECONDS = 1.5
@@ -95,7 +97,8 @@ CONFIRM_SECONDS = 5.0
 BOOKMARK_WAIT_SECONDS = 1.0
 """Time that a replica has to catch up with a session's bookmark. The query then goes to the primary."""
 WAITING_QUERIES = 1024
-"""Maximum number of queries in flight at one primary, or queued in one session. More raise `Overloaded`."""
+"""Maximum number of writes queued at one primary, or of queries queued in one session. Half as many reads can queue
+at a primary or replica. More raise `Overloaded`."""
 REMEMBERED_KEYS = 16_384
 """Number of recent writes whose idempotency keys a primary keeps, so that it applies a retry only once."""
 REMEMBERED_KEY_BYTES = 8 << 20
@@ -109,22 +112,21 @@ TRANSACTION_IDLE_SECONDS = 10.0
 READ_ATTEMPTS = 2
 """Copies that have a read which they do not answer: one that hangs them must not be handed to all."""
 GATHERING_SECONDS = 0.008
-"""While entries wait for their quorum, queries gather at a primary for so long at most, and then run together:"""
+"""Longest time that a write waits for others to join its group commit, while earlier entries wait for a quorum."""
 TOGETHER_QUERIES = 64
-TOGETHER_SECONDS = 0.05
+"""Maximum number of queries in a group commit."""
 TOGETHER_BYTES = 16 << 20
-"""so many in one transaction, each within this time, with results of so much, if their texts ran alone in less than"""
-QUICK_MS = 5.0
-APART_SECONDS = 10.0
-"""and did not fail among others for so long."""
-AWAY_SECONDS = 0.2
-"""The primary's event loop runs them for so long at most before it hears anybody else; then its thread does."""
-LONG_READ_SECONDS = 0.02
-"""A query that has only read for so long begins anew on a connection where nobody waits for it,"""
-LONG_READS = 4
-"""of which each copy of a database has so many."""
-HELD_UP_SECONDS = 1.0
-"""A primary whose thread has ended nothing for so long keeps half of the places for those who only read."""
+"""Maximum total size of the results of a group commit."""
+SLOW_SECONDS = 0.05
+"""Run time after which a query leaves the event loop, the express read connection or a group commit, and restarts."""
+HANDOFF_SECONDS = 0.003
+"""Time that the event loop blocks for a worker thread before it handles other events."""
+READ_CONNECTIONS = 4
+"""Number of slow reads that a primary or replica runs at a time. One more connection is reserved for fast reads."""
+ISOLATED_READERS = 2
+"""Number of child processes in which a primary or replica runs the queries of read-only tokens."""
+CLOSE_DATABASE_SECONDS = 30.0
+"""Time that the threads of a closing database have to stop."""
 NEAR_SECONDS = 2.0
 """A replica that has not said for so long that it lives is read by no other process of its node;"""
 NEAR_CONNECTIONS = 32

@@ -161,7 +161,7 @@ class Archiving:
         self._swept_at, self._restore_at = -limits.COLD_SWEEP_SECONDS, 0.0
         self._unreadable: Error | None = None
         self._checked: SnapshotName | None = None
-        self._retention_seconds = settings.retention_seconds
+        self._retention_seconds, self._config = settings.retention_seconds, settings.config
 
     # What the primary is told
 
@@ -206,7 +206,7 @@ class Archiving:
         """
         deadline = boottime() + query.seconds
         path = await self.file(goal)
-        ran = await self._long.work(lambda: execute(path, query, deadline - boottime()))
+        ran = await self._long.work(lambda: execute(path, query, deadline - boottime(), self._config))
         if ran.forward:
             raise NotAllowed(
                 "writing to a past state of the database",

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 
 from raylite.actors import threads
 from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.primary.write_request import FileJob
 from raylite.actors.sqlite.load import Load
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
@@ -179,9 +180,7 @@ async def _watched(held: Import) -> Watched:
     return Watched(held.load.done)
 
 
-Job = Callable[[PrimaryFile, float, Error | None], Ran]
-"""Work on the database's thread: on that file, within these seconds, writing only without a refusal."""
-Run = Callable[[str, str, float, Job], Awaitable[tuple[Ran, Bookmark]]]
+Run = Callable[[str, str, float, FileJob], Awaitable[tuple[Ran, Bookmark]]]
 """Runs a job for a database and a bookmark within these seconds: what it did, and its bookmark, once confirmed."""
 
 

@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
-from raylite.actors.primary.admission import Admission
+from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import Ran
-from raylite.actors.primary.imports import Job
+from raylite.actors.primary.write_request import FileJob
 from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -25,7 +25,7 @@ class Opening:
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
         self._database, self._database_id, self._epoch = database, database_id, epoch
         self._decided = asyncio.Event()
-        self._admission: Admission | None = None
+        self._dispatcher: Dispatcher | None = None
         self.problem: StorageFull | Unreachable | None = None
 
     def failed(self, problem: StorageFull | Unreachable) -> None:
@@ -33,14 +33,14 @@ class Opening:
         self.problem = problem
         self._decided.set()
 
-    def succeeded(self, admission: Admission) -> None:
+    def succeeded(self, dispatcher: Dispatcher) -> None:
         """From now on queries can run."""
-        self.problem, self._admission = None, admission
+        self.problem, self._dispatcher = None, dispatcher
         self._decided.set()
 
     def never(self) -> None:
         """Another primary reigns, or none will: nobody need wait for this one."""
-        self._admission = None
+        self._dispatcher = None
         self._decided.set()
 
     async def wait(self, seconds: float = limits.START_SECONDS) -> None:
@@ -52,32 +52,32 @@ class Opening:
                 await self._decided.wait()
 
     def ask(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
-        """See `Admission.ask`; raises as `_required`."""
-        return self._required(query.database).ask(query, waited, caller)
+        """See `Dispatcher.submit`; raises as `_required`."""
+        return self._required(query.database).submit(query, waited, caller)
 
-    async def run(self, database: str, bookmark: str, seconds: float, job: Job) -> tuple[Ran, Bookmark]:
-        """See `Admission.run`; raises as `_required`."""
+    async def run(self, database: str, bookmark: str, seconds: float, job: FileJob) -> tuple[Ran, Bookmark]:
+        """See `Dispatcher.run`; raises as `_required`."""
         return await self._required(database).run(bookmark, seconds, job)
 
     async def run_once_open(
-        self, database: str, bookmark: str, seconds: float, job: Job
+        self, database: str, bookmark: str, seconds: float, job: FileJob
     ) -> tuple[Ran, Bookmark]:
         """As `run`, for steps of transfers, which nobody sends again: a reign that begins is waited for."""
         await self.wait(min(seconds, limits.QUERY_SECONDS))
         return await self.run(database, bookmark, seconds, job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
-        """See `Admission.admitted`; raises as `_required`."""
+        """See `Dispatcher.admitted`; raises as `_required`."""
         return self._required(database).admitted(bookmark)
 
     def damaged(self, error: Corrupt) -> None:
-        """The copy is; see `Admission`."""
+        """The copy is; see `Dispatcher`."""
         self._required(self._database_id).damaged(error)
 
-    def _required(self, database: str) -> Admission:
+    def _required(self, database: str) -> Dispatcher:
         """For queries about that database, by id; raises `NotPrimary`, or why this primary cannot open."""
         if self.problem is not None:
             raise self.problem
-        if self._admission is None or database != self._database_id:
+        if self._dispatcher is None or database != self._database_id:
             raise NotPrimary(self._database, self._epoch())
-        return self._admission
+        return self._dispatcher

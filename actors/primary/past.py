@@ -12,9 +12,9 @@ from raylite.actors import threads
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.file import Replacement
 from raylite.actors.primary.imports import take
 from raylite.actors.primary.opening import Opening
+from raylite.actors.primary.replacement import Replacement
 from raylite.actors.sqlite.engine import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.generation import Generation

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 
@@ -15,21 +16,23 @@ from raylite.actors.core.leader import Leader
 from raylite.actors.core.piece import EntryWriter, Made
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.machine import boottime, wall_us
-from raylite.actors.primary.admission import Admission, WalRoom
 from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
-from raylite.actors.primary.duties import Duties, ask_for_rest, is_settled, reign_status
+from raylite.actors.primary.dispatcher import Dispatcher
+from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.primary.hand_over import HandOver
+from raylite.actors.primary.hibernation import ask_for_rest, is_settled
 from raylite.actors.primary.imports import PrimaryTransfers
 from raylite.actors.primary.members import Finding
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PastMethods, PrimaryPast
-from raylite.actors.primary.relay import HandOver, Relay
+from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.replay import advance_by, bring_up
 from raylite.actors.primary.resolution import Resolution
+from raylite.actors.primary.status import primary_status
+from raylite.actors.primary.writer import Writer
 from raylite.actors.service import Registrar, Service, Surroundings
-from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.long_reads import LongReads
-from raylite.actors.sqlite.thread import DatabaseThread
+from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
@@ -59,15 +62,14 @@ class Primary(PastMethods, Service):
         self.config = config
         super().__init__(self._actor_name(), config.region, settings, around, primary=True)
         self._hand_over = HandOver(self._commit)
-        self._thread = DatabaseThread(config.database, first=self._hand_over.take_over)
+        self._workers = Workers(config.database, around.crash)
         self._directory: Directory | None = None
         self.relay: Relay | None = None
         self._writer: EntryWriter | None = None
         self._file: PrimaryFile | None = None
-        self._long_reads: LongReads | None = None
         self.archiving: Archiving | None = None
-        self._room: WalRoom | None = None
-        self._admission: Admission | None = None
+        self._dispatcher: Dispatcher | None = None
+        self._accepts_queries = False
         self._transfers: PrimaryTransfers | None = None
         self._duties: Duties | None = None
         self.idleness = Idleness()
@@ -97,8 +99,9 @@ class Primary(PastMethods, Service):
         match payload:
             case Query():
                 is_usual = payload.database == self.config.database_id and not payload.at
-                if self._admission and is_usual:
-                    return self._admission.ask(payload, caller=connection)
+                if self._dispatcher and self._accepts_queries and is_usual:
+                    response = self._dispatcher.submit(payload, caller=connection)
+                    return response.result() if response.done() else response
                 return self._query(payload, connection)
             case m.Follow(database=self.config.database_id) if (
                 connection is not None and self.relay is not None
@@ -119,19 +122,19 @@ class Primary(PastMethods, Service):
 
     async def check(self) -> CopyCheck:
         """This copy, read whole on the database's thread; raises `NotPrimary` before it is open."""
-        if self._file is None:
+        if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._thread.run(partial(self._file.check, self.name, self.region))
+        return await self._dispatcher.writer.maintain(partial(self._file.check, self.name, self.region))
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
-        return (*self.idleness.queries.values(), *(self._admission.under_way if self._admission else ()))
+        return (*self.idleness.queries.values(), *(self._dispatcher.in_flight if self._dispatcher else ()))
 
     async def cancel(self, number: int) -> None:
         """See `Service.cancel`. A transaction that waits for its caller has a number, too."""
         await super().cancel(number)
-        if self._admission is not None:
-            self._admission.transactions.cancel(number)
+        if self._dispatcher is not None:
+            self._dispatcher.transactions.cancel(number)
 
     async def verified(self, found: Verified) -> None:
         """See `PastMethods.verified`."""
@@ -140,12 +143,12 @@ class Primary(PastMethods, Service):
 
     async def status(self) -> ActorStatus:
         """How this primary is."""
-        full = self._room.full if self._room else self._opening.problem
-        found = reign_status(
+        full = self._dispatcher.checkpointer.full if self._dispatcher else self._opening.problem
+        found = primary_status(
             self.name,
             self.region,
             self.relay.core if self.relay else None,
-            self._room.bytes if self._room else 0,
+            self._file.wal_bytes if self._file else 0,
             self.archiving.state() if self.archiving else None,
             self._duties.verified_seconds if self._duties else None,
             [
@@ -230,7 +233,7 @@ class Primary(PastMethods, Service):
         self._directory = await threads.run(
             Directory.claim_or_fresh,
             self.place(config.directory),
-            limits.LEASE_SECONDS,
+            self.settings.config.lease_seconds,
             discard=Directory.release,
         )
         spool = await threads.run(Spool, self._directory.spool)
@@ -276,8 +279,10 @@ class Primary(PastMethods, Service):
                     self.config.database_id,
                     place,
                 )
-                open_file = partial(PrimaryFile, generation, self._writer, self._hand_over.put)
-                self._file = await threads.join(self._thread.run(open_file), discard=PrimaryFile.close)
+                open_file = partial(
+                    PrimaryFile, generation, self._writer, self._hand_over.put, self.settings.config
+                )
+                self._file = await threads.join(self._workers.run(open_file), discard=PrimaryFile.close)
             except (StorageFull, Unreachable) as error:
                 self._opening.failed(error)
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
@@ -287,18 +292,6 @@ class Primary(PastMethods, Service):
                 reason = f"the database cannot be opened: {as_problem(error)}"
                 self._opening.failed(Unreachable(self.name, reason))
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
-        engine = self._file.engine
-        self._thread.watch(engine, self._stuck)
-        self._long_reads = LongReads(
-            self.config.database,
-            partial(Engine.beside, str(self._file.database)),
-            self._file.seen,
-            self._stuck,
-            lambda: engine.last_row_id,
-        )
-        self._room = WalRoom(
-            self.config.database, self._file, self._thread, self._long_reads, self.relay, self.hold
-        )
         if self.settings.cold:
             self.archiving = Archiving(
                 self.settings,
@@ -308,31 +301,26 @@ class Primary(PastMethods, Service):
                 self.place("past"),
                 self._time_us,
             )
-        self._admission = Admission(
+        damaged = partial(self._damaged, generation)
+        self._dispatcher = Dispatcher(
+            self,
             self.relay,
             self._file,
-            self._room,
-            self._thread,
-            self._long_reads,
+            self._workers,
+            self._hand_over,
             self.idleness,
-            self.hold,
             self.archiving,
-            partial(self._damaged, generation),
-            self.served,
+            damaged,
         )
+        self._accepts_queries = True
         self._opened_at = boottime()
         self.relay.replayed()
-        self._opening.succeeded(self._admission)
+        self._opening.succeeded(self._dispatcher)
         self._duties = Duties(self, self.registrar(), self.relay)
         if self.archiving is not None:
             self.hold(self.archiving.run(self.past.take))
             self._duties.begin_drills(self.past.verify, self._directory.path)
         await self.on_open()
-
-    def _stuck(self, error: Error) -> None:
-        """Nothing ends the statement under way but the end of this process; it may yet commit before that."""
-        self._hand_over.close()
-        self.crash_soon(error)
 
     def _damaged(self, generation: Generation, error: Exception) -> None:
         """Ends this process: the next one builds the copy anew. Damage that comes back at once is in the log itself."""
@@ -342,7 +330,7 @@ class Primary(PastMethods, Service):
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if self._admission is None or not self._admission.is_lost:
+            if self._dispatcher is None or not self._dispatcher.writer.is_lost:
                 return
         generation.forget()
         self.around.crash(error)
@@ -381,9 +369,9 @@ class Primary(PastMethods, Service):
     async def _last_upload(self, leader: Leader) -> Members:
         """Answers nobody any more; returns once cold storage has all that was acknowledged, raises `Unreachable`."""
         self._opening.never()
-        admission, self._admission = self._admission, None
-        if admission is not None:
-            admission.stop()
+        self._accepts_queries = False
+        if self._dispatcher is not None:
+            self._dispatcher.stop()
         self._await_end()
         if self.archiving is not None:
             await self.archiving.flush(leader.confirmed)
@@ -404,19 +392,19 @@ class Primary(PastMethods, Service):
     def propose(self, members: Members) -> None:
         """Makes a members entry in the log's order, on the thread that makes all others."""
         assert self._file is not None, "the core proposes nothing before the file is open"
-        self.hold(self._propose(self._file, members))
+        assert self._dispatcher is not None, "the dispatcher is created with the file"
+        self.hold(self._propose(self._dispatcher.writer, self._file, members))
 
-    async def _propose(self, file: PrimaryFile, members: Members) -> None:
-        await self._thread.run(partial(file.members, members))
+    async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
+        with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
+            await writer.maintain(partial(file.members, members))
 
     def confirmed(self) -> None:
         """More is confirmed: what has gathered may run, and it is a moment to checkpoint."""
         if self.relay is not None:
             self._hand_over.regulate(self.relay.core.leader)
-        if self._admission is not None and self._room is not None:
-            if self._room.bytes >= limits.WAL_CHECKPOINT_BYTES:
-                self._room.consider()
-            self._admission.confirmed()
+        if self._dispatcher is not None:
+            self._dispatcher.confirmed()
 
     def fenced(self, epoch: int) -> None:
         """Another primary reigns: this process goes, and does not come back by itself."""
@@ -430,17 +418,17 @@ class Primary(PastMethods, Service):
         if self.relay is not None:
             self.relay.stop()
             await self.relay.release()
-        if self._admission is not None:
-            self._admission.stop()
+        if self._dispatcher is not None:
+            self._dispatcher.stop()
         await super().stop()
         if self._transfers is not None:
             await self._transfers.stop()
-        if self._long_reads is not None:
-            await self._long_reads.close()
-        file, self._file = self._file, None  # who has settled is stopped again
+        if self._dispatcher is not None:
+            await self._dispatcher.close()
+        file, self._file = self._file, None  # a hibernating primary is stopped twice
         if file is not None:
-            await self._thread.run(file.close)
-        await self._thread.stop(limits.QUERY_SECONDS)
+            await self._workers.run(file.close)
+        await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)
         if self._directory is not None:
             self._directory.release()
 

@@ -1,142 +1,32 @@
-"""Carries out what a `PrimaryCore` decides: its connections to followers and replicas, and the bytes it ships.
-
-These come from the database's thread by a `HandOver`, and leave for each peer by its `Outbox`.
-"""
+"""Carries out what a `PrimaryCore` decides: its connections to followers and replicas, and the bytes it ships."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Protocol, cast
 
-from raylite.actors import machine, threads
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
-from raylite.actors.core.leader import Leader, Propose
-from raylite.actors.core.peers import Fetch, Forward, Rebase, Ship, Window, peer_of
-from raylite.actors.core.piece import Made, Span, describe, describe_all
+from raylite.actors.core.leader import Propose
+from raylite.actors.core.peers import Fetch, Forward, Rebase, Ship, peer_of
+from raylite.actors.core.piece import Made, describe_all
 from raylite.actors.core.primary import Respond, Waiting
 from raylite.actors.core.takeover import Adopted, Ask
 from raylite.actors.links import Link
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.evidence import supply_evidence
 from raylite.actors.primary.log_reading import LogReading
-from raylite.actors.service import Hold, Service
+from raylite.actors.primary.outbox import Outbox
+from raylite.actors.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, Unreachable
+from raylite.policies.errors import Error, Unreachable
 from raylite.policies.quorum import Member, Members
-
-_readers = ThreadPoolExecutor(2, "pieces")
-"""Heartbeats wait behind what these read: no copy or export may be in their way."""
-Send = Callable[[Ship, list[bytes]], None]
-Missing = Callable[[str, int], None]
-
-
-class Outbox:
-    """The messages that wait for one peer, almost always none: they leave in order, and what is not in memory is read
-    outside the loop. window: the leader's, whose pieces are all `Made` here.
-    """
-
-    def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
-        self._window, self._send, self._missing, self._hold = window, send, missing, hold
-        self._waiting: deque[Ship] = deque()
-        self._draining = False
-
-    def ship(self, ship: Ship) -> None:
-        """Sends it now if its bytes are at hand and nothing waits before it, else as soon as they are read."""
-        if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
-            made = self._window.run(ship.first, ship.end)
-            pieces = [one.source for one in made if isinstance(one, Made) and isinstance(one.source, bytes)]
-            if len(pieces) == len(made):
-                self._send(ship, pieces)
-                return
-        self._waiting.append(ship)
-        if not self._draining:
-            self._draining = True
-            self._hold(self._drain())
-
-    def clear(self) -> None:
-        """Drops what waits: the connection is gone, or the peer goes on from elsewhere."""
-        self._waiting.clear()
-
-    async def _drain(self) -> None:
-        while self._waiting:
-            ship = self._waiting[0]
-            pieces = await self._load(ship)
-            if not self._waiting or self._waiting[0] is not ship:
-                continue
-            if pieces is None:
-                self.clear()
-                self._missing(ship.peer, ship.first)
-            else:
-                self._waiting.popleft()
-                self._send(ship, pieces)
-        self._draining = False
-
-    async def _load(self, ship: Ship) -> list[bytes] | None:
-        """The bytes of its pieces; None if the window has forgotten one, or the WAL that had it has begun anew."""
-        pieces: list[bytes] = []
-        for ordinal in range(ship.first, ship.end):
-            if ordinal < self._window.first:
-                return None
-            made, before = self._window.piece(ordinal), self._window.place(ordinal)
-            assert isinstance(made, Made), "a leader proposes what was made here"
-            source = made.source
-            if isinstance(source, Span):
-                try:
-                    loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
-                    source = await threads.join(loading)  # it borrows the WAL's descriptor
-                    if describe(before, source).place != made.place:
-                        return None
-                except Corrupt:
-                    return None
-            pieces.append(source)
-        return pieces
-
-
-class HandOver:
-    """What the database's thread makes, on its way to the followers, no faster than it is confirmed.
-
-    The loop takes it over before the results of the queries that made it.
-    """
-
-    def __init__(self, take: Callable[[Sequence[Made]], None]) -> None:
-        self._take, self._is_closed = take, False
-        self._made: deque[Sequence[Made]] = deque()
-        self._flow = machine.here.event()
-        self._flow.set()
-
-    def put(self, made: Sequence[Made]) -> None:
-        """New pieces, from the database's thread; it waits here while too much is unconfirmed."""
-        self._made.append(made)
-        self._flow.wait(limits.CONFIRM_SECONDS)
-
-    def regulate(self, leader: Leader | None) -> None:
-        """A script or a large transaction makes pieces faster than a quorum stores them: then its thread waits."""
-        if leader and leader.window.end - leader.confirmation.agreed > limits.UNCONFIRMED_ENTRIES:
-            self._flow.clear()
-        else:
-            self._flow.set()
-
-    def take_over(self) -> None:
-        """What was made by now, on the loop; while the thread waits for followers also if that is nothing."""
-        made: list[Made] = []
-        while self._made:
-            made += self._made.popleft()
-        if (made or not self._flow.is_set()) and not self._is_closed:
-            self._take(made)
-
-    def close(self) -> None:
-        """Callers were told that nothing was applied, and this process ends: what is made from here on never leaves."""
-        self._is_closed = True
-
 
 Told = Callable[[Bookmark, Error | None], None]
 """What a response's token is here: it gets the response's bookmark, and the error that leaves instead."""
@@ -404,7 +294,7 @@ class Relay:
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
-            await asyncio.sleep(limits.LEASE_SECONDS / 20)
+            await asyncio.sleep(limits.TICK_SECONDS)
 
     def _forget_former(self, contacts: set[str]) -> None:
         """Nobody is dialled that is neither a member nor to become one."""

@@ -19,15 +19,14 @@ from raylite.actors.core.replica import Publish
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.long_reads import Found, LongReads
+from raylite.actors.sqlite.read_pool import Counters, ReadPool, Sink
 from raylite.actors.sqlite.snapshot import Snapshot, checked
-from raylite.actors.sqlite.thread import DatabaseThread, QuickTexts
+from raylite.actors.sqlite.workers import JobQueue, Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, StorageFull, Unreachable
-from raylite.policies.query import Query
 from raylite.policies.status import CopyCheck
 from raylite.policies.system import Settings
 
@@ -38,24 +37,24 @@ CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
 class ReplicaCopy:
     """Opened once, then written and read at the same time: one thread alone writes the WAL and the WAL-index.
 
-    full: why its disk took no more, None once it does again; closing: nothing that comes now is applied; stuck: hears
-    of a query that nothing ends.
+    full: why its disk took no more, None once it does again; closing: nothing that comes now is applied. `_engine`
+    runs integrity checks, and `reads` runs queries.
     """
 
     def __init__(
-        self, database_id: str, database: str, settings: Settings, stuck: Callable[[Error], None]
+        self, database_id: str, database: str, settings: Settings, workers: Workers, sink: Sink
     ) -> None:
-        self._stuck = stuck
+        self._workers, self._sink = workers, sink
         self.full: StorageFull | None = None
         self.closing = False
         self._database_id, self._database, self._settings = database_id, database, settings
-        self._writer = DatabaseThread(f"{database} apply")
-        self._reader, self._quick = DatabaseThread(f"{database} read"), QuickTexts()
+        self._writer = JobQueue(workers)
+        self._checks = JobQueue(workers)
         self._directory: Directory | None = None
         self._file: ReplicaFile | None = None
         self._applier: Applier | None = None
         self._engine: Engine | None = None
-        self._long_reads: LongReads | None = None
+        self._reads: ReadPool | None = None
         self._checkpoint_at = 0.0
 
     @property
@@ -89,16 +88,16 @@ class ReplicaCopy:
     async def open(self, place: Path, check: CheckHistory) -> Bookmark:
         """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
         directory = self._directory = await threads.run(
-            Directory.claim_or_fresh, place, limits.LEASE_SECONDS, discard=Directory.release
+            Directory.claim_or_fresh, place, self._settings.config.lease_seconds, discard=Directory.release
         )
         file = self._file = await self._open(directory, check)
         self._applier = Applier(file)
-        opening = self._reader.run(partial(Engine.reader, str(file.database)))
+        opening = self._checks.run(partial(Engine.reader, str(file.database), self._settings.config))
         engine = await threads.join(opening, discard=Engine.close)
         self._engine = engine
-        self._reader.watch(engine, self._stuck)
-        self._long_reads = LongReads(
-            self._database, partial(Engine.reader, str(file.database)), lambda _: file.mark, self._stuck
+        path, config = str(file.database), self._settings.config
+        self._reads = ReadPool(
+            self._database, path, config, self._workers, self, self._sink, on_primary=False
         )
         return file.record.certain
 
@@ -178,37 +177,28 @@ class ReplicaCopy:
 
         return await threads.join(self._writer.run(taken), discard=lambda found: found[0].close())
 
-    def read(self, query: Query, seconds: float) -> Found | asyncio.Future[Found]:
-        """What a query comes to, and an entry that covers all that it has seen. What is `aside` is for `read_long`.
+    @property
+    def reads(self) -> ReadPool:
+        """The read connections of the open copy."""
+        assert self._reads is not None, "an entry is shown only once the copy is open"
+        return self._reads
 
-        It is there at once if its texts are known to be quick and the thread has nothing to do.
-        """
-        assert self._engine is not None, "an entry is shown only once the copy is open"
-        assert self._file is not None, "the file is opened before the engine"
-        long_reads = self._long_reads
-        if long_reads is not None and long_reads.is_used and long_reads.begins(query):
-            return long_reads.read(query, boottime() + seconds)
-        read = partial(self._read, self._engine, self._file, query, seconds)
-        if self._reader.waiting or not self._quick.has(query, boottime()):
-            return self._reader.run_query(read)
-        return self._reader.run_here(read)
+    def position(self, _deadline: float) -> Bookmark:
+        """See `read_pool.Source`. The mark rises before an entry becomes visible, so it covers a finished read."""
+        assert self._file is not None, "the file is opened before the read pool"
+        return self._file.mark
 
-    def _read(self, engine: Engine, file: ReplicaFile, query: Query, seconds: float) -> Found:
-        """`file.mark` is raised before an entry is shown, so read afterwards it covers the snapshot."""
-        execution = engine.execute(query, seconds, patience=limits.LONG_READ_SECONDS)
-        last_ms = execution.results[-1].meta.duration_ms if execution.results else 0.0
-        if execution.aside or last_ms > 1000 * limits.LONG_READ_SECONDS:
-            self._quick.put_off(query)
-            if self._long_reads is not None:
-                self._long_reads.learn(query, execution)
-        else:
-            self._quick.learn(query, execution)
-        return execution, file.mark
+    def counters(self) -> Counters:
+        """See `read_pool.Source`. A replica forwards the queries that use these values."""
+        return 0, 0, 0
 
-    def read_long(self, query: Query, deadline: float, text: str) -> asyncio.Future[Found]:
-        """See `LongReads.read`."""
-        assert self._long_reads is not None, "a query was read before"
-        return self._long_reads.read(query, deadline, text)
+    def is_committing(self) -> bool:
+        """See `read_pool.Source`."""
+        return False
+
+    def needs_wal_restart(self) -> bool:
+        """See `read_pool.Source`. A replica's checkpoint waits for readers by itself."""
+        return False
 
     def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
         """Carries these changes out behind all earlier ones, and raises as `Applier.apply`.
@@ -216,7 +206,7 @@ class ReplicaCopy:
         That is done when it returns None; while the thread has something to do, it is one more thing for that. They are
         never refused, for the core's log counts them already; the leader bounds what is on its way.
         """
-        if self._writer.waiting:
+        if self._writer:
             return self._writer.run(partial(self._applying.apply, changes))
         self._applying.apply(changes)
         return None
@@ -260,19 +250,20 @@ class ReplicaCopy:
         engine, file = self._engine, self._file
         if engine is None or file is None:
             raise Unreachable(actor, "the replica has not opened its database file yet")
-        return await self._reader.run(lambda: checked(engine, actor, region, file.mark))
+        return await self._checks.run(lambda: checked(engine, actor, region, file.mark))
 
     async def close(self) -> None:
         """Closes the copy once the running jobs have ended, then gives the directory up."""
         self.closing = True
-        if self._long_reads is not None:
-            await self._long_reads.close()
-        if self._engine is not None:
-            await self._reader.run(self._engine.close)
-        if self._file is not None:
-            await self._writer.run(self._file.close)
-        await self._reader.stop(limits.QUERY_SECONDS)
-        await self._writer.stop(limits.QUERY_SECONDS)
+        if self._reads is not None:
+            await self._reads.close()
+        engine, self._engine = self._engine, None
+        if engine is not None:
+            await self._checks.run(engine.close)
+        file, self._file = self._file, None
+        if file is not None:
+            await self._writer.run(file.close)
+        await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)
         if self._directory is not None:
             self._directory.release()
 

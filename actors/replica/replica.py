@@ -19,18 +19,29 @@ from raylite.actors.core import replica as core
 from raylite.actors.machine import boottime, wall
 from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
+from raylite.actors.replica.reads import PendingReads
 from raylite.actors.service import Service, Surroundings
 from raylite.actors.sqlite.engine import Execution
-from raylite.actors.sqlite.long_reads import Found
+from raylite.actors.sqlite.read_pool import Found
+from raylite.actors.sqlite.request import Request
+from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.spool import Spool
-from raylite.actors.stream.codec import Payload, from_failure
+from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.actors.transfers import Exports, Taken
 from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.errors import BookmarkError, Corrupt, Error, ForeignDirectory, StorageFull, Unreachable
+from raylite.policies.errors import (
+    BookmarkError,
+    Corrupt,
+    Error,
+    ForeignDirectory,
+    NoReply,
+    StorageFull,
+    Unreachable,
+)
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import Settings, primary_name, replica_name
@@ -52,7 +63,9 @@ class Replica(Service):
     def __init__(self, config: ReplicaConfig, settings: Settings, around: Surroundings) -> None:
         self.config = config
         super().__init__(replica_name(config.database, config.region), config.region, settings, around)
-        self._copy = ReplicaCopy(config.database_id, config.database, settings, self.crash_soon)
+        self._reads = PendingReads(self.crash_soon)
+        workers = Workers(config.database, around.crash)
+        self._copy = ReplicaCopy(config.database_id, config.database, settings, workers, self._reads)
         self._shown = Shown(origin(config.database_id))
         self._following: Following | None = None
         self._exports: Exports | None = None
@@ -111,36 +124,32 @@ class Replica(Service):
             if not self._shown.covers(bookmark):
                 return None
             history.check(bookmark)
-        seconds = min(query.seconds, limits.LONGEST_QUERY_SECONDS) - waited
-        deadline, found = boottime() + seconds, self._copy.read(query, seconds)
-        if isinstance(found, tuple):
-            execution, mark = found
-            if not (execution.forward or execution.aside or isinstance(execution.error, Corrupt)):
-                return self.served.answer(query, execution, mark, deadline - query.seconds)
-        return self._go_on(query, deadline, found)
+        seconds = min(query.seconds, self.settings.config.max_query_seconds)
+        arrived = boottime() - waited
+        found = self._copy.reads.read_inline(query, seconds - waited)
+        if found is not None and not (found[0].forward or isinstance(found[0].error, Corrupt)):
+            return self.served.answer(query, *found, arrived)
+        return self._respond(Request(query, arrived, seconds), found)
 
-    async def _go_on(
-        self, query: Query, deadline: float, found: Found | asyncio.Future[Found]
-    ) -> Payload | None:
-        """Answers what is not there at once, and what this copy must not, or for its damage cannot, judge."""
+    async def _respond(self, request: Request, found: Found | None) -> Payload | None:
+        """Run a read in the pool unless it has run inline. Forward a query that this copy cannot serve."""
+        query = request.query
         try:
             with self._idleness.ended(query):
-                execution, mark = found if isinstance(found, tuple) else await found
-                if execution.aside:
-                    execution, mark = await self._copy.read_long(query, deadline, execution.aside)
+                execution, mark = found or await self._reads.run(self._copy.reads, request)
             if isinstance(execution.error, Corrupt):
-                return await self._replace_copy(query, deadline, execution.error)
+                return await self._replace_copy(query, request.deadline, execution.error)
             if execution.forward:
-                return await self._forward(query, deadline)
+                return await self._forward(query, request.deadline)
         except Error as failed:
             return self.served.fail(failed)
-        return self.served.answer(query, execution, mark, deadline - query.seconds)
+        return self.served.answer(query, execution, mark, request.arrived)
 
     async def _query(self, query: Query) -> Payload | None:
         """What must wait first, is of the past, or is the primary's."""
         with self._idleness.ended(query):
             began = boottime()
-            deadline = began + min(query.seconds, limits.LONGEST_QUERY_SECONDS)
+            deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._past is not None and not query.primary:
                 found = await self._past.read(query, deadline)
                 if found is not None:
@@ -157,7 +166,7 @@ class Replica(Service):
     async def _replace_copy(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
         """The primary's answer; unless that is damaged as well, this actor's next process begins with an empty copy."""
         answer = await self._forward(query, deadline)
-        if not (isinstance(answer, Failure) and isinstance(from_failure(answer), Corrupt)):
+        if not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
             self._copy.forget()
             self.around.crash(error)
         return answer
@@ -192,7 +201,14 @@ class Replica(Service):
                 f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
         left = max(0.0, deadline - boottime())
-        return await connection.ask(msgspec.structs.replace(query, seconds=left), left)
+        try:
+            # The grace lets the primary's own timeout error arrive first.
+            forwarded = msgspec.structs.replace(query, seconds=left)
+            return await connection.ask(forwarded, left + limits.ANSWER_GRACE_SECONDS / 2)
+        except NoReply as error:
+            if query.expect_read or query.only_reads:
+                raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
+            raise
 
     # The actor
 
@@ -250,7 +266,7 @@ class ReplicaPast:
         """What the query finds at `query.at`; None if this node cannot tell, or the query is not read-only."""
         goal, building = Bookmark.parse(query.at), self._builds.get(query.at)
         if building is None:
-            if len(self._builds) >= limits.LONG_READS:
+            if len(self._builds) >= limits.READ_CONNECTIONS:
                 return None
             building = self._builds[query.at] = asyncio.get_running_loop().create_task(self._build(goal))
             building.add_done_callback(partial(self._built, query.at))
@@ -260,7 +276,9 @@ class ReplicaPast:
         except (TimeoutError, *_PRIMARY_JUDGES):
             return None
         try:
-            ran = await asyncio.to_thread(lambda: execute(path, query, deadline - boottime()))
+            ran = await asyncio.to_thread(
+                lambda: execute(path, query, deadline - boottime(), self._settings.config)
+            )
         except Unreachable:  # others needed its room
             return None
         return None if ran.forward else (ran, goal)

@@ -82,4 +82,9 @@ class Deadline:
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
         advice = _QUERY_ADVICE if self.check_import is None else _IMPORT_ADVICE
-        return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)
+        return timeout_error(took, allowed, advice)
+
+
+def timeout_error(took: float, allowed: float, advice: str = _QUERY_ADVICE) -> LimitExceeded:
+    """Return the error for a statement that ran for `took` seconds and was allowed `allowed`."""
+    return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)

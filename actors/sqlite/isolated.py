@@ -20,11 +20,12 @@ from typing import Final
 
 import msgspec
 
+from raylite.actors.sqlite.cancellation import cancelled_queries
+from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.engine import Execution
 from raylite.actors.sqlite.isolated_protocol import HEADER, RESPONSE_DECODER, Request, Setup, frame
-from raylite.actors.sqlite.trace import _cancelled
 from raylite.policies.config import Config
-from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
+from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
 from raylite.policies.query import Query, check
 
 IDLE_SECONDS: Final = 60.0
@@ -131,7 +132,7 @@ class IsolatedReader:
             self._check_stopped(request.query)
             now = time.monotonic()
             if now > kill_at:
-                raise _timeout_error(now - request.deadline + seconds, seconds)
+                raise timeout_error(now - request.deadline + seconds, seconds)
 
         def receive(size: int) -> bytearray:
             data = bytearray(size)
@@ -159,22 +160,13 @@ class IsolatedReader:
     def _check_stopped(self, query: Query) -> None:
         if self._interrupted or self._closed:
             raise Interrupted("the query")
-        if query.number in _cancelled:
+        if query.number in cancelled_queries:
             raise Cancelled("the query")
 
     def _kill(self) -> None:
         child, self._child = self._child, None
         if child is not None:
             child.kill()
-
-
-def _timeout_error(took: float, allowed: float) -> LimitExceeded:
-    """Return the error that the engine gives for a query that it can interrupt."""
-    advice = (
-        "Add an index, split the work or set a longer timeout. "
-        "A statement can run until its query or transaction times out."
-    )
-    return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)
 
 
 class _Child:

@@ -38,7 +38,7 @@ from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.segment import BLOCK_BYTES, decode_header, encode_header
 from raylite.actors.follower.segment import OWNER as OWNER_FILE
 from raylite.actors.follower.segment import Header as SegmentHeader
-from raylite.actors.primary.file import decode_outcome, encode_outcome
+from raylite.actors.primary.idempotency import decode_outcome, encode_outcome
 from raylite.actors.replica.wal_index import IndexHeader
 from raylite.actors.sqlite.engine import Execution
 from raylite.actors.storage.directory import Record as CopyRecord

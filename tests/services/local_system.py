@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import Base
 from raylite.actors.follower.follower import Follower
@@ -21,7 +23,8 @@ from raylite.actors.stream.hello import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement, Value
+from raylite.policies.hints import looks_like_read
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory
@@ -173,7 +176,9 @@ class LocalSystem:
         query = Query(
             database_id or self.database_id, mode, statements, bookmark, seconds, at=at, key=key, repeated=repeated
         )  # fmt: skip
-        answer = await self.ask(actor, query)
+        answer = await self.ask(actor, replace(query, expect_read=not key and looks_like_read(query)))
+        if answer == NEEDS_WRITER:
+            answer = await self.ask(actor, query)
         if isinstance(answer, Failure):
             raise from_failure(answer)
         assert isinstance(answer, Answer)

@@ -11,7 +11,7 @@ from tests.services.test_forks import run
 from tests.services.test_trimming import restarted
 
 from raylite.actors import machine
-from raylite.actors.primary.duties import Drill
+from raylite.actors.primary.drill import Drill
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable

@@ -15,7 +15,7 @@ from raylite.actors.core.peers import Ship
 from raylite.actors.core.piece import EntryWriter, Span, decode_header
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.primary.relay import Outbox
+from raylite.actors.primary.outbox import Outbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory

@@ -347,20 +347,19 @@ def test_writes_whose_time_is_over_before_they_begin_are_told_so_and_never_run(
     run(tmp_path, case)
 
 
-def test_what_waits_for_a_write_that_takes_long_and_needs_it_is_not_judged_before(tmp_path: Path) -> None:
+def test_writes_run_in_order_behind_a_slow_write_and_reads_do_not_wait(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         many = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT i FROM n"
         long = asyncio.create_task(system.query(PRIMARY, f"CREATE TABLE u AS {many}", seconds=60.0))
         await asyncio.sleep(0)
         waiting = [
             asyncio.create_task(system.query(PRIMARY, sql, seconds=60.0))
-            for sql in ("INSERT INTO u VALUES (0)", "CREATE TABLE v (a)", "SELECT count(*) FROM u")
+            for sql in ("INSERT INTO u VALUES (0)", "CREATE TABLE v (a)")
         ]
         assert (await system.query(PRIMARY, "SELECT count(*) FROM t")).results[0].rows == [(0,)]
         assert not long.done()
         await long
-        _, _, counted = await asyncio.gather(*waiting)
-        assert counted.results[0].rows[0][0] in (1_000_000, 1_000_001)
+        await asyncio.gather(*waiting)
         assert (await system.query(PRIMARY, "SELECT count(*) FROM u")).results[0].rows == [(1_000_001,)]
 
     run(tmp_path, case)

@@ -20,7 +20,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.core.piece import EntryWriter, Made, Span, decode_pages
-from raylite.actors.primary.file import WalReader
+from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE

@@ -30,6 +30,8 @@ SWITCH_SECONDS = (0.000005, 0.00005)
 """How long a thread takes to go on once somebody wakes it."""
 JOB_SECONDS = (0.00002, 0.0004)
 """How long a thread is busy with a job that it was handed."""
+BRIEF_SECONDS = 0.01
+"""The longest wait for a thread that an event loop may make."""
 
 running: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 """Whose code runs: callbacks and threads belong to the process that made them."""
@@ -301,7 +303,7 @@ class Loop(asyncio.BaseEventLoop):
     def park(self, seconds: float | None, waiting: deque[Callable[[], object]] | None = None) -> bool:
         """Blocks this thread for so long, or until somebody calls what `waiting` got; whether somebody did.
 
-        An event loop may be blocked for some time, but never by another thread.
+        An event loop may be blocked for some time, but only briefly by another thread.
         """
         me, process = getcurrent(), running.get()
         assert me is not self.hub, "what belongs to no process must not block"
@@ -313,7 +315,8 @@ class Loop(asyncio.BaseEventLoop):
             )
         if seconds is not None:
             self.call_later(max(0.0, seconds), go_on, False)
-        with process.blocked(by_thread=waiting is not None) if process else nullcontext():
+        is_brief = seconds is not None and seconds <= BRIEF_SECONDS
+        with process.blocked(by_thread=waiting is not None and not is_brief) if process else nullcontext():
             return bool(self.hub.switch())
 
 
@@ -401,6 +404,15 @@ class Event(threading.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         return self._is_set or bool(self._changed.wait_for(self.is_set, timeout))
+
+
+class Signal(Event):
+    """A held lock that is released once."""
+
+    release = Event.set
+
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        return self.wait(timeout) if blocking else self.is_set()
 
 
 class Queue(queue.SimpleQueue[Any]):

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 import apsw
-from tests.simulation.system.loop import Condition, Event, Loop, Queue, Thread, running
+from tests.simulation.system.loop import Condition, Event, Loop, Queue, Signal, Thread, running
 
 from raylite.actors.machine import Machine
 
@@ -58,6 +58,9 @@ class Simulated(Machine):
 
     def event(self) -> threading.Event:
         return Event(self._loop)
+
+    def signal(self) -> Any:
+        return Signal(self._loop)
 
     def condition(self) -> threading.Condition:
         return Condition(self._loop)

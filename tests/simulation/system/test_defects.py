@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from raylite.actors.sqlite.thread import DatabaseThread
 from tests.simulation.system import test_promises as promises
 from tests.simulation.system import test_transactions as transactions
 from tests.unit.actors.primary import test_file as primary_file
@@ -30,7 +31,6 @@ from raylite.actors.primary.transactions import Transactions
 from raylite.actors.registry.followers import Enlistment, base_of
 from raylite.actors.registry.waking import Sleepers
 from raylite.actors.replica import copy as replica_copy
-from raylite.actors.sqlite.thread import DatabaseThread
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.query import Mode

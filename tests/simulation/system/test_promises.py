@@ -13,6 +13,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from raylite.actors.sqlite.long_reads import Found, LongReads
+from raylite.actors.sqlite.thread import DatabaseThread
 from tests.simulation.system.loop import running
 from tests.simulation.system.room import Scenario, play
 from tests.simulation.system.system import Driver, System
@@ -22,14 +24,13 @@ from raylite.actors import machine
 from raylite.actors.core.piece import EntryWriter
 from raylite.actors.core.primary import Phase
 from raylite.actors.follower.follower import Follower, StoredLogs
-from raylite.actors.primary.file import Commit, PrimaryFile, Ran, WalReader
+from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.relay import Relay
+from raylite.actors.primary.wal_reader import Commit, WalReader
 from raylite.actors.registry.catalogue import Catalogue
 from raylite.actors.registry.followers import Enlistment
 from raylite.actors.registry.registry import Registry
 from raylite.actors.sqlite.engine import Apart
-from raylite.actors.sqlite.long_reads import Found, LongReads
-from raylite.actors.sqlite.thread import DatabaseThread
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

@@ -11,7 +11,8 @@ import pytest
 
 from raylite.actors.core.history import KEY_BYTES, Keys
 from raylite.actors.core.piece import EntryWriter, Kind, Made, Span, decode_header, notes_of
-from raylite.actors.primary.file import PrimaryFile, Ran, decode_outcome, encode_outcome
+from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.primary.idempotency import decode_outcome, encode_outcome
 from raylite.actors.sqlite.engine import Execution
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay

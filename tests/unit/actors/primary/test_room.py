@@ -16,7 +16,7 @@ from raylite.actors.core.peers import Ship, peer_of
 from raylite.actors.core.piece import EntryWriter, Made
 from raylite.actors.core.primary import Queries, Waiting
 from raylite.actors.core.takeover import Adopted
-from raylite.actors.primary.relay import HandOver
+from raylite.actors.primary.hand_over import HandOver
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import OutcomeUnknown, StorageFull

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.unit.replica_world import EXAMPLES, Primary
 
 from raylite.actors.core.piece import decode_pages
-from raylite.actors.primary.file import WalReader
+from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.errors import Corrupt

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from raylite.actors.sqlite.thread import QuickTexts
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors import machine
@@ -19,7 +20,6 @@ from raylite.actors.replica.copy import ReplicaCopy
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.near import NearCopy
 from raylite.actors.sqlite.engine import Engine, Execution
-from raylite.actors.sqlite.thread import QuickTexts
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.storage.directory import MARKS, Directory
 from raylite.actors.storage.generation import Generation

@@ -1,0 +1,267 @@
+"""Admits a primary's queries, sends each to the read pool or the writer, and responds through the output gate."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Generator
+from functools import partial
+
+import msgspec
+
+from raylite.actors.core.primary import Waiting
+from raylite.actors.machine import boottime
+from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.checkpointer import Checkpointer
+from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.primary.hand_over import HandOver
+from raylite.actors.primary.relay import Relay
+from raylite.actors.primary.transactions import Transactions
+from raylite.actors.primary.write_request import FileJob, WriteRequest
+from raylite.actors.primary.writer import Writer
+from raylite.actors.service import Service
+from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.read_pool import Counters, ReadPool
+from raylite.actors.sqlite.request import Request, RequestState, Transition
+from raylite.actors.sqlite.workers import Workers
+from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.usage import Idleness
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Cancelled, Corrupt, Error, NoReply, TransactionLost, Unreachable
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
+
+
+class Dispatcher:
+    """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`."""
+
+    def __init__(
+        self,
+        service: Service,
+        relay: Relay,
+        file: PrimaryFile,
+        workers: Workers,
+        hand_over: HandOver,
+        idleness: Idleness,
+        archiving: Archiving | None,
+        damaged: Callable[[Exception], None],
+    ) -> None:
+        core, config = relay.core, service.settings.config
+        assert core.queries is not None, "the takeover is complete"
+        assert core.leader is not None, "the takeover is complete"
+        self._name, self._gate, self._leader = core.name, core.queries, core.leader
+        self._service, self._served, self._relay, self._file = service, service.served, relay, file
+        self._hand_over, self._idleness, self._archiving = hand_over, idleness, archiving
+        self._on_damage, self._max_seconds = damaged, config.max_query_seconds
+        self._loop = asyncio.get_running_loop()
+        self._queries: dict[Request, Later[Answer | Failure]] = {}
+        self._jobs: dict[Request, asyncio.Future[tuple[Ran, Bookmark]]] = {}
+        self._is_stuck = False
+        self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
+        self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
+        self.transactions = Transactions(core.name, self.writer, idleness, config)
+        self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
+
+    # Requests
+
+    def submit(
+        self, query: Query, waited: float = 0.0, caller: Connection | None = None
+    ) -> Later[Answer | Failure]:
+        """Start a query and return its future response. Raises if the primary cannot admit a query now.
+
+        Args:
+            query: The query.
+            waited: Seconds since the query arrived.
+            caller: The client's connection. A transaction that the query begins ends when the connection closes.
+        """
+        self._admit(query.bookmark, goes_on=query.step > 0)
+        arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
+        response: Later[Answer | Failure] = Later(loop=self._loop)
+        if query.only_reads or query.expect_read:
+            read = Request(query, arrived, seconds)
+            self._queries[read] = response
+            if (found := self.reads.read_inline(query, seconds - waited)) is None:
+                self.reads.submit(read)
+            else:
+                read.apply(Transition.START)
+                self.read_finished(read, *found)
+            return response
+        write = WriteRequest(query, arrived, seconds)
+        self._queries[write] = response
+        try:
+            if query.transaction:
+                self.transactions.attach(write, caller)
+        except TransactionLost as error:
+            self.fail(write, error)
+        else:
+            self.writer.submit(write)
+        return response
+
+    async def run(self, bookmark: str, seconds: float, job: FileJob) -> tuple[Ran, Bookmark]:
+        """Run a job on the writer. Return its result and its bookmark, once all that it saw has a quorum."""
+        self._admit(bookmark)
+        request = WriteRequest(Query("", Mode.MANY, (), bookmark, seconds), boottime(), seconds, job)
+        result = self._jobs[request] = self._loop.create_future()
+        self.writer.submit(request)
+        try:
+            return await result
+        except asyncio.CancelledError:
+            self.writer.withdraw(request, Cancelled("the request"))
+            raise
+
+    @contextlib.contextmanager
+    def admitted(self, bookmark: str) -> Generator[None]:
+        """Count other work, such as a historical read, as a query in flight. Raises as `submit` does."""
+        self._admit(bookmark)
+        try:
+            yield
+        finally:
+            self._dismiss()
+
+    @property
+    def in_flight(self) -> list[tuple[Query, float]]:
+        """The queries without a response and the idle transactions, each with its start time."""
+        return [(one.query, one.arrived) for one in self._queries] + self.transactions.idle
+
+    def confirmed(self) -> None:
+        """More entries have a quorum, so a checkpoint or the next group commit can start."""
+        self.checkpointer.start_if_due()
+        self.writer.schedule_soon()
+
+    def stop(self) -> None:
+        """Fail every request. Nothing starts or is acknowledged after this call."""
+        self.writer.stop()
+        self.transactions.stop()
+        reason = "the database's primary stopped before it responded"
+        for request in (*self._queries, *self._jobs):
+            if isinstance(request, WriteRequest):
+                self.fail(request, NoReply(self._name, reason))
+            else:
+                self.fail(request, Unreachable(f"database {self._name!r}", reason))
+
+    async def close(self) -> None:
+        """Stop, close the read connections and wait for the writer's running job. Safe to repeat."""
+        self.stop()
+        await self.reads.close()
+        await self.writer.join()
+
+    def _admit(self, bookmark: str, *, goes_on: bool = False) -> None:
+        """Admit a query or raise. A rejected query still resets the idle timer."""
+        self._idleness.add(1)
+        try:
+            self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, boottime(), goes_on=goes_on)
+        except Error as error:
+            self._served.fail(error)
+            self._idleness.add(-1)
+            raise
+
+    def _dismiss(self) -> None:
+        self._idleness.add(-1)
+        self._gate.dismissed()
+
+    # Responses
+
+    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+        """See `read_pool.Sink`."""
+        self._finish(request, Ran(execution, position, False))
+
+    def write_finished(self, request: WriteRequest, ran: Ran) -> None:
+        """See `writer.Owner`."""
+        error = ran.execution.error
+        if request.transaction is not None:
+            self.transactions.step_ended(request.transaction, error)
+        elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
+            lost = self.transactions.lost(request.query)
+            ran = msgspec.structs.replace(ran, execution=Execution([], False, lost))
+        self._finish(request, ran)
+
+    def fail(self, request: Request, error: Error) -> None:
+        """Respond with an error, unless the request has its response already."""
+        if request.is_final:
+            return
+        has_run = request.state is RequestState.AWAITING_QUORUM
+        request.apply(Transition.FAIL)
+        if isinstance(request, WriteRequest) and request.transaction is not None and not has_run:
+            self.transactions.step_ended(request.transaction, error)
+        self._dismiss()
+        if request in self._queries:
+            self._queries.pop(request).give(self._served.fail(error))
+        elif not (result := self._jobs.pop(request)).done():
+            result.set_exception(error)
+
+    def _finish(self, request: Request, ran: Ran) -> None:
+        """Hold the response in the output gate until all that the request may have seen has a quorum."""
+        if isinstance(ran.execution.error, Corrupt):
+            self.damaged(ran.execution.error)
+        if request.is_final:
+            return
+        request.apply(Transition.FINISH)
+        now = boottime()
+        release = partial(self._release, request, ran, now)
+        self._relay.finished(Waiting(release, ran.mark, ran.committed, request.deadline, now))
+
+    def _release(
+        self, request: Request, ran: Ran, ran_at: float, bookmark: Bookmark, error: Error | None
+    ) -> None:
+        if error is not None:
+            self.fail(request, error)
+        if request.is_final:
+            return
+        request.apply(Transition.RESPOND)
+        self._dismiss()
+        if request in self._jobs:
+            if not (result := self._jobs.pop(request)).done():
+                result.set_result((ran, bookmark))
+        elif ran.execution.forward:
+            self._queries.pop(request).give(NEEDS_WRITER)
+        else:
+            answer = self._served.answer(request.query, ran.execution, bookmark, request.arrived, ran_at)
+            self._queries.pop(request).give(answer)
+
+    # The state of the primary, for the writer and the read pool
+
+    def awaits_quorum(self) -> bool:
+        """See `writer.Owner`."""
+        return self._leader.confirmation.unconfirmed > 0
+
+    def refusal(self) -> Error | None:
+        """See `writer.Owner`."""
+        return self._gate.refusal_of_writes(boottime()) or (
+            self._archiving.refusal if self._archiving else None
+        )
+
+    def wal_refusal(self) -> Error | None:
+        """See `writer.Owner`."""
+        return self.checkpointer.refusal()
+
+    def position(self, deadline: float) -> Bookmark:
+        """See `read_pool.Source`."""
+        return self._file.seen(deadline)
+
+    def counters(self) -> Counters:
+        """See `read_pool.Source`."""
+        return self._file.engine.counters
+
+    def is_committing(self) -> bool:
+        """See `read_pool.Source`."""
+        commits = self._file.engine.commits
+        return self.writer.is_executing or commits.ended < commits.begun
+
+    def needs_wal_restart(self) -> bool:
+        """See `read_pool.Source`. No pause helps while a transaction is open."""
+        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.holder is None
+
+    def damaged(self, error: Exception) -> None:
+        """See `writer.Owner`."""
+        self._on_damage(error)
+
+    def stuck(self, error: Error) -> None:
+        """See `writer.Owner`. The statement may still commit, but its entry never leaves the process."""
+        if not self._is_stuck:
+            self._is_stuck = True
+            self._hand_over.close()
+            self._service.crash_soon(error)
+
+    def crash(self, error: BaseException) -> None:
+        """See `writer.Owner`."""
+        self._service.around.crash(error)

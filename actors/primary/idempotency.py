@@ -1,0 +1,68 @@
+"""The outcome of a write, as its log entry stores it. The primary responds to a retry from this record."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.trace import row_bytes
+from raylite.policies import errors
+from raylite.policies.errors import (
+    Corrupt,
+    OutcomeNotKept,
+    TransactionLost,
+    Unavailable,
+)
+from raylite.policies.limits import OUTCOME_BYTES
+from raylite.policies.query import Rows, check_values
+
+_OF_THIS_COPY: Final = (Corrupt, Unavailable)
+"""Errors that say nothing of the query: another copy may run it."""
+
+
+_STATEMENT_BYTES: Final = 64
+"""About what a result without rows takes."""
+
+
+def is_settled(execution: Execution) -> bool:
+    """Whether this is what comes of the query, also at another copy; reads need not be remembered."""
+    if execution.error is None:
+        return execution.wrote
+    return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _OF_THIS_COPY)
+
+
+class _Outcome(msgspec.Struct, frozen=True, array_like=True):
+    results: list[Rows]
+    wrote: bool
+    error: tuple[str, tuple[str | int | float, ...]] | None
+
+
+def encode_outcome(execution: Execution) -> bytes:
+    """What to keep of it: all, or an `OutcomeNotKept` if its rows have more than OUTCOME_BYTES."""
+    results, error = execution.results, execution.error
+    size = sum([_STATEMENT_BYTES + sum(map(len, one.columns)) for one in results])
+    for row in chain.from_iterable([one.rows for one in results]):
+        size += row_bytes(row)
+        if size > OUTCOME_BYTES:
+            break
+    if size > OUTCOME_BYTES:
+        results, error = [], OutcomeNotKept(OUTCOME_BYTES)
+    return msgspec.msgpack.encode(_Outcome(results, execution.wrote, errors.encode(error) if error else None))
+
+
+def decode_outcome(encoded: bytes) -> Execution:
+    """What was done; raises `Corrupt`."""
+    try:
+        found = msgspec.msgpack.decode(encoded, type=_Outcome)
+        for one in found.results:
+            check_values(one.rows)
+        return Execution(found.results, found.wrote, errors.decode(*found.error) if found.error else None)
+    except (ValueError, TypeError, RecursionError) as error:
+        raise Corrupt(
+            "the result that the primary saved for retries of a write",
+            f"{len(encoded)} bytes",
+            f"the result cannot be decoded: {error}",
+        ) from error

@@ -1,0 +1,81 @@
+"""The send queue of one follower or replica."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from raylite.actors import threads
+from raylite.actors.core.peers import Ship, Window
+from raylite.actors.core.piece import Made, Span, describe
+from raylite.actors.service import Hold
+from raylite.policies.errors import Corrupt
+
+_readers = ThreadPoolExecutor(2, "pieces")
+"""Heartbeats wait behind what these read: no copy or export may be in their way."""
+Send = Callable[[Ship, list[bytes]], None]
+Missing = Callable[[str, int], None]
+
+
+class Outbox:
+    """The messages that wait for one peer, almost always none: they leave in order, and what is not in memory is read
+    outside the loop. window: the leader's, whose pieces are all `Made` here.
+    """
+
+    def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
+        self._window, self._send, self._missing, self._hold = window, send, missing, hold
+        self._waiting: deque[Ship] = deque()
+        self._draining = False
+
+    def ship(self, ship: Ship) -> None:
+        """Sends it now if its bytes are at hand and nothing waits before it, else as soon as they are read."""
+        if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
+            made = self._window.run(ship.first, ship.end)
+            pieces = [one.source for one in made if isinstance(one, Made) and isinstance(one.source, bytes)]
+            if len(pieces) == len(made):
+                self._send(ship, pieces)
+                return
+        self._waiting.append(ship)
+        if not self._draining:
+            self._draining = True
+            self._hold(self._drain())
+
+    def clear(self) -> None:
+        """Drops what waits: the connection is gone, or the peer goes on from elsewhere."""
+        self._waiting.clear()
+
+    async def _drain(self) -> None:
+        while self._waiting:
+            ship = self._waiting[0]
+            pieces = await self._load(ship)
+            if not self._waiting or self._waiting[0] is not ship:
+                continue
+            if pieces is None:
+                self.clear()
+                self._missing(ship.peer, ship.first)
+            else:
+                self._waiting.popleft()
+                self._send(ship, pieces)
+        self._draining = False
+
+    async def _load(self, ship: Ship) -> list[bytes] | None:
+        """The bytes of its pieces; None if the window has forgotten one, or the WAL that had it has begun anew."""
+        pieces: list[bytes] = []
+        for ordinal in range(ship.first, ship.end):
+            if ordinal < self._window.first:
+                return None
+            made, before = self._window.piece(ordinal), self._window.place(ordinal)
+            assert isinstance(made, Made), "a leader proposes what was made here"
+            source = made.source
+            if isinstance(source, Span):
+                try:
+                    loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
+                    source = await threads.join(loading)  # it borrows the WAL's descriptor
+                    if describe(before, source).place != made.place:
+                        return None
+                except Corrupt:
+                    return None
+            pieces.append(source)
+        return pieces

@@ -1,0 +1,35 @@
+"""Replaces the content of the primary's database with another SQLite file, for a time-travel restore."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.sqlite.load import opened
+from raylite.policies.errors import (
+    Error,
+)
+
+
+class Replacement:
+    """Makes a database what the whole file at `path` holds. undo: afterwards, text of the entry before it.
+
+    The file may be removed from here on, while this waits for its turn.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Raises `Unreachable` if the file has gone already."""
+        self._source = opened(path)
+        self.undo = ""
+
+    def close(self) -> None:
+        """Lets go of the file."""
+        self._source.close()
+
+    def run(self, file: PrimaryFile, _seconds: float, refusal: Error | None) -> Ran:
+        """The work; raises the refusal, if there is one, or what `Engine.replace` raises. Nothing is changed then."""
+        if refusal is not None:
+            raise refusal.with_traceback(None)
+        before, ran = file.replace(self._source)
+        self.undo = str(before)
+        return ran

@@ -1,0 +1,103 @@
+"""Describes a primary's state and problems for `raylite status`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from raylite.actors.cold.upload_schedule import UploadState
+from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.machine import boottime
+from raylite.policies.quorum import majority
+from raylite.policies.status import BLOCKED, ActorStatus, Work
+
+
+def primary_status(
+    name: str,
+    region: str,
+    reign: PrimaryCore | None,
+    wal_bytes: int,
+    uploads: UploadState | None,
+    verified_seconds: float | None,
+    more: Sequence[str],
+    idle_seconds: float,
+    work: Work,
+) -> ActorStatus:
+    """How a primary is. reign: None before it has claimed its directory; uploads: None without cold storage; more:
+    other problems, "" for none."""
+    leader = reign.leader if reign else None
+    knows = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
+    problems = [*_problems(reign, boottime()), *more, uploads.problem if uploads else ""]
+    return ActorStatus(
+        name,
+        "primary",
+        region,
+        os.getpid(),
+        _state(reign),
+        reign.epoch if reign else 0,
+        str(leader.confirmed) if leader else "",
+        None,
+        wal_bytes,
+        answering=leader.voters.answering(boottime()) if leader else 0,
+        needed=majority(len(reign.members.current)) if reign else 0,
+        problems=tuple(one for one in problems if one),
+        cold=uploads.held if uploads else "",
+        verified_seconds=verified_seconds,
+        idle_seconds=idle_seconds,
+        members=tuple(one.follower for one in leader.members.current) if leader and knows else (),
+        work=work,
+    )
+
+
+def _state(core: PrimaryCore | None) -> str:
+    if core is None:
+        return "claiming its directory"
+    return BLOCKED if core.takeover.is_blocked else core.phase.name.lower().replace("_", " ")
+
+
+def _takeover_problem(core: PrimaryCore | None) -> str:
+    if core is None:
+        return "the primary is starting and has not locked its directory yet"
+    if core.takeover.conflicting:
+        names = ", ".join(one.follower for one in core.takeover.conflicting)
+        return (
+            f"data loss: the committed log entries on {names} conflict with those on the other followers. "
+            "Start all of the database's followers"
+        )
+    if not core.takeover.awaited:
+        count = len(core.members.current)
+        return (
+            f"waiting for {majority(count)} of {count} followers to accept this primary. "
+            "If this persists, check that the followers' nodes are running"
+        )
+    absent = ", ".join(one.follower for one in core.takeover.awaited)
+    if not core.takeover.is_blocked:
+        return f"waiting briefly for {absent}, because other followers have restarted"
+    return (
+        f"the database stays closed to prevent data loss: log entry {core.takeover.required} was committed, but the "
+        f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
+        f"accept the loss with `raylite resolve {core.name}`"
+    )
+
+
+def _problems(core: PrimaryCore | None, now: float) -> list[str]:
+    if core is None or core.leader is None:
+        return [_takeover_problem(core)]
+    leader = core.leader
+    followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
+    silent = [name for one, name in followers if not one.answers(now) and not one.conflict]
+    lost = [name for one, name in followers if one.refuses]
+    return [
+        *(
+            f"data loss: {member.follower} holds committed log entries up to {mark} that this database lacks. "
+            f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
+            "follower's data as a SQLite file"
+            for member, mark in leader.conflicts.items()
+        ),
+        *(f"{one} does not respond. Check that its node is running and reachable" for one in silent),
+        *(
+            f"{one} has lost its log of this database. The primary rebuilds the log automatically"
+            for one in lost
+        ),
+        *(f"{one} has no space left on its disk. Free space on that disk" for one in leader.voters.low),
+    ]

@@ -1,0 +1,47 @@
+"""Lets a replica await the reads that it has given to its read pool."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.read_pool import Found, ReadPool
+from raylite.actors.sqlite.request import Request, Transition
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error
+
+
+class PendingReads:
+    """The `read_pool.Sink` of a replica. `restart` ends the process."""
+
+    def __init__(self, restart: Callable[[Error], None]) -> None:
+        self._restart: Callable[[Error], None] | None = restart
+        self._results: dict[Request, asyncio.Future[Found]] = {}
+
+    async def run(self, pool: ReadPool, request: Request) -> Found:
+        """Run a read in the pool and return its result."""
+        result = self._results[request] = asyncio.get_running_loop().create_future()
+        pool.submit(request)
+        return await result
+
+    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+        """Deliver the result at once, because a replica shows only entries that have a quorum."""
+        request.apply(Transition.FINISH)
+        request.apply(Transition.RESPOND)
+        if not (result := self._results.pop(request)).done():
+            result.set_result((execution, position))
+
+    def fail(self, request: Request, error: Error) -> None:
+        """Deliver an error, unless the request has its result already."""
+        if request.is_final:
+            return
+        request.apply(Transition.FAIL)
+        if not (result := self._results.pop(request)).done():
+            result.set_exception(error)
+
+    def stuck(self, error: Error) -> None:
+        """End the process, once."""
+        restart, self._restart = self._restart, None
+        if restart is not None:
+            restart(error)
