@@ -244,6 +244,7 @@ class Primary(PastMethods, Service):
             config.members,
             self._directory.id,
             jitter=machine.here.random(),
+            lease_seconds=self.settings.config.lease_seconds,
         )
         self.relay = Relay(self, self, reign)
         self.hold(Finding(reign.takeover, self.registrar(), self.ask_once).run())
