@@ -11,7 +11,7 @@ from raylite.router.client.admin import statuses_of as statuses_of  # noqa: PLC0
 from raylite.router.client.caller import Caller
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.routing_table import RoutingTableWatcher
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 
 class Runtime:
@@ -33,9 +33,9 @@ class Runtime:
     async def open(self, entry: DatabaseEntry, region: str) -> AsyncDatabase:
         """Return a handle for a client in `region`."""
         caller = self.caller(region)
-        router = Router(entry.name, region, caller, caller)
+        router = Router(entry.name, region, caller, caller, self.settings.config)
         admin = DatabaseAdmin(entry, self.settings.config, self.around, self.routing, self.open)
-        return AsyncDatabase(router, entry.database_id, admin, self.settings.config.query_seconds)
+        return AsyncDatabase(router, entry.database_id, admin)
 
     def caller(self, region: str) -> Caller:
         """Return the caller that all clients in `region` share."""

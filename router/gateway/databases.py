@@ -11,7 +11,7 @@ from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
 from raylite.router.http.ports import Target
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 
 class GatewayDatabases:
@@ -40,7 +40,7 @@ class GatewayDatabases:
         """One for each of the databases asked for last: it remembers which texts read, and what was seen."""
         router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
-            router = Router(name, self._region, self._caller, self._caller)
+            router = Router(name, self._region, self._caller, self._caller, self._runtime.settings.config)
         self._routers[database_id] = router
         if len(self._routers) > limits.HTTP_ROUTERS:
             self._routers.popitem(last=False)

@@ -25,8 +25,9 @@ class Conversation:
 
     def __init__(self, target: Target, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session = constraint is not None
+        seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
         self._asker = SessionAsker(
-            target.router, target.database_id, limits.D1_REQUEST_SECONDS, _state(constraint), Dialect.D1,
+            target.router, target.database_id, seconds, _state(constraint), Dialect.D1,
             only_reads=not may_write,
         )  # fmt: skip
 
