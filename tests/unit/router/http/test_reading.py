@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from starlette.requests import Request
 from starlette.types import Message
-from tests.unit.router_world import DATABASE, NEAR, PRIMARY, READ, WRITE, World
+from tests.unit.router_world import DATABASE, PRIMARY, READ, WRITE, World
 from tests.unit.virtual_loop import run
 
 from raylite.policies import limits
@@ -63,12 +63,11 @@ def test_the_request_after_a_write_of_unknown_outcome_asks_the_primary() -> None
     async def case() -> None:
         world = World()
         target = Target(world.router(), DATABASE)
-        world.on(NEAR, NoReply("it", "the connection ended"))
-        world.on(PRIMARY, StorageFull("/data", "no space left"))
+        world.on(PRIMARY, NoReply("it", "the connection ended"), StorageFull("/data", "no space left"))
         first = Conversation(target, "first-unconstrained")
         with pytest.raises(OutcomeUnknown):
             await first.ask([Group((Statement(WRITE),))])
         await Conversation(target, first.bookmark).ask([Group((Statement(READ),))])
-        assert world.actors == [NEAR, PRIMARY, PRIMARY]
+        assert world.actors == [PRIMARY, PRIMARY, PRIMARY]
 
     run(case())
