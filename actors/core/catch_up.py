@@ -57,7 +57,7 @@ class CatchingUp:
         self._confirmation, self._shipping = confirmation, shipping
 
     def begin(self, peer: Peer, after: Bookmark, now: float) -> list[Fetch]:
-        """It holds the log up to `after`: have what follows read, if anybody can; else the next tick tries again."""
+        """Fetch the pieces that follow `after` for this peer. If there is no source, the next tick retries."""
         peer.catch_up(after, now)
         peer.agreed = self._window.start
         source = None if peer.full else self._choose_source(peer, after)
@@ -67,7 +67,7 @@ class CatchingUp:
         return [Fetch(peer.id, source, after)]
 
     def begin_behind_window(self, now: float) -> list[Fetch]:
-        """Whoever was to get from the window what that has forgotten by now."""
+        """Start a catch-up for each streaming peer whose next piece has left the window."""
         behind = [
             peer
             for peer in self._peers.values()
@@ -76,17 +76,14 @@ class CatchingUp:
         return [fetch for peer in behind for fetch in self.begin(peer, peer.next_place, now)]
 
     def go_on(self, peer: Peer, reply: m.Appended, now: float) -> list[Fetch]:
-        """A place was acknowledged that the window has forgotten, if it ever had it: go on reading from there.
-
-        Unless this is the late answer to something else.
-        """
+        """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
         probed = peer.state is State.PROBING and peer.expects(reply.number)
         if probed or (peer.state is State.CATCHING_UP and reply.place == peer.sent):
             return self.begin(peer, reply.place, now)
         return []
 
     def forward(self, peer: Peer, reply: m.Pieces, pieces: Sequence[Piece], now: float) -> list[Forward]:
-        """Of what a follower holds, only what lies before the window or is in it is surely this leader's log."""
+        """Forward the fetched pieces that are known to belong to this leader's log."""
         count = next(
             (i for i, piece in enumerate(pieces) if not self.is_own(piece.place, peer.agreed)), len(pieces)
         )
@@ -100,13 +97,13 @@ class CatchingUp:
         return [Forward(peer.id, number, reply.after, reply.pieces[:count], place, mark)]
 
     def rebase(self, peer: Peer, base: Base, now: float) -> list[Rebase]:
-        """What it misses is in cold storage alone, up to `base`, which is confirmed: it begins behind that."""
+        """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
         self._shipping.number += 1
         peer.sends_fetched(self._shipping.number, base.place, now)
         return [Rebase(peer.id, self._shipping.number, base)]
 
     def rebased(self, peer: Peer, reply: m.Rebased, now: float) -> Sequence[Fetch | Ship]:
-        """It begins there, or holds that already: go on with what follows, of which there may be nothing yet."""
+        """Continue with the entries after the peer's new base, if there are any."""
         if peer.state is not State.CATCHING_UP or not peer.expects(reply.number):
             return []
         peer.heard(now)
@@ -136,6 +133,6 @@ class CatchingUp:
         return sources[self._shipping.number % len(sources)] if sources else None
 
     def is_own(self, place: Bookmark, agreed: Bookmark) -> bool:
-        """Whether a place that a follower holds is surely of this leader's log. agreed: its log is that up to there."""
+        """Return whether a follower's position is certainly in this log. The two logs match up to `agreed`."""
         before = (place.epoch, place.sequence) <= (agreed.epoch, agreed.sequence)
         return before or self._window.find(place) is not None

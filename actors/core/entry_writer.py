@@ -49,7 +49,7 @@ class EntryWriter:
         self._shown_us = 0
 
     def empty(self, notes: bytes = b"", version: int = VERSION) -> Made:
-        """An entry without pages: the first of a reign, or a write with a key that has changed nothing."""
+        """Create an entry without pages: the first of an epoch, or a keyed write that changed nothing."""
         return self._special(Kind.EMPTY, notes, None, version)
 
     def members(self, members: Members) -> Made:

@@ -49,10 +49,10 @@ class Gate(Generic[T]):
         return len(self._heap)
 
     def wait(self, sequence: int, waiter: T) -> bool:
-        """Whether the response with mark `sequence` may leave at once; else `waiter` is held.
+        """Return True if a response with the mark `sequence` may be sent now. Otherwise hold `waiter`.
 
-        Raises the error that broke the gate, or `Overloaded`: then the waiter is not held. The query has run by
-        now, so whoever admits queries must count those that are still running too.
+        Raises the error that broke the gate, or `Overloaded` if the gate is full. The query has already run at this
+        point, so admission must also count the queries that are still running.
         """
         if self.error is not None:
             raise self.error
@@ -85,7 +85,7 @@ class Gate(Generic[T]):
         return dropped
 
     def break_(self, error: Error) -> list[T]:
-        """Ends the gate for good: everyone who waited, in order; whoever comes later gets the first such `error`."""
+        """Close the gate and return all waiters in order. Later calls to `wait` raise the first such `error`."""
         if self.error is None:
             self.error = error
         return self.drop(lambda _: True)
@@ -170,11 +170,11 @@ class Queries:
         self._admitted += 1
 
     def dismissed(self) -> None:
-        """A query that was admitted has its response, or has come to nothing."""
+        """Free the slot of an admitted query that has been answered or abandoned."""
         self._admitted -= 1
 
     def _look(self, now: float) -> None:
-        """Raises if no query may run now, for want of followers."""
+        """Raise if too few followers are available to run a query."""
         voters, self._look_at = self._leader.voters, now
         self._answering = voters.answering(now)
         if not voters.has_quorum(now):
@@ -184,11 +184,11 @@ class Queries:
         self._look_at = now + limits.QUORUM_LOOK_SECONDS
 
     def refusal_of_writes(self, now: float) -> StorageFull | None:
-        """Why no write may begin now, though reads may: too few followers have room for it; None if it may."""
+        """Return the error for new writes if too few followers have disk space. Reads may still run."""
         return self._full() if self._leader.lacks_room and not self._leader.voters.has_room(now) else None
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
-        """A bookmark of a later reign means that this one may be over; while its lease runs there is no later one."""
+        """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
         self._history.check_database(bookmark)
         if bookmark.epoch > self._leader.epoch and not self._leader.may_answer(now):
             raise self._not_primary()
@@ -197,7 +197,7 @@ class Queries:
     # After they ran
 
     def finished(self, waiting: Waiting, now: float) -> list[Respond]:
-        """A query has run: its response leaves when all that it may have seen is confirmed."""
+        """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._over:
             return [self._refuse(waiting)]
         if waiting.mark.sequence <= self._leader.confirmed.sequence:
@@ -215,7 +215,7 @@ class Queries:
         return self._release(waiting, now)
 
     def tick(self, now: float) -> list[Respond]:
-        """Looks how the followers are, before a query has to; errors for those that have waited too long."""
+        """Refresh the quorum check, and return errors for the responses that have timed out."""
         with suppress(Error):
             self._look(now)
         late = [*self._gate.drop(lambda one: self._is_late(one, now))]
@@ -224,14 +224,14 @@ class Queries:
         return [self._refuse(one) for one in late]
 
     def end(self) -> list[Respond]:
-        """The reign is over: whoever waits is told that the outcome is unknown, or to ask again."""
+        """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._over = True
         waiting = [*self._gate.break_(self._not_primary()), *self.leased]
         self.leased = []
         return [self._refuse(one) for one in waiting]
 
     def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
-        """A write's quorum proves that it was the leader's; whatever only read needs the lease, now, after it ran."""
+        """Release committed responses. A write's commit proves leadership, but a read needs a valid lease now."""
         reads = [one for one in waiting if not one.wrote]
         if reads and not self._leader.may_answer(now):
             self.leased += reads

@@ -31,13 +31,13 @@ class History:
         return tuple(self._epochs)
 
     def learn_epochs(self, epochs: Iterable[tuple[int, int]]) -> None:
-        """The table as a leader tells it; what this log holds beyond it stays."""
+        """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
         told = list(epochs)
         last = told[-1] if told else (0, 0)
         self._epochs = told + [entry for entry in self._epochs if entry > last]
 
     def extend(self, place: Bookmark) -> None:
-        """One more entry."""
+        """Append an entry."""
         if not self._epochs or self._epochs[-1][0] != place.epoch:
             note_epoch(self._epochs, place)
         self.end = place
@@ -51,11 +51,11 @@ class History:
             raise BookmarkError(str(bookmark), "belongs to another database")
 
     def covers(self, bookmark: Bookmark) -> bool:
-        """Whether the log reaches that far; an earlier epoch's sequence beyond the end is no later place."""
+        """Return whether the log reaches this bookmark, comparing epochs first."""
         return (bookmark.epoch, bookmark.sequence) <= (self.end.epoch, self.end.sequence)
 
     def check(self, bookmark: Bookmark) -> None:
-        """Raises `BookmarkError` unless it is a place of this log, as far as that can still be told."""
+        """Raise `BookmarkError` if the bookmark is known not to be in this log."""
         self.check_database(bookmark)
         if not self.covers(bookmark) or not self._stands(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
@@ -79,7 +79,7 @@ class History:
         return self.covers(confirmed) and not self._stands(confirmed) and not self._is_lost(confirmed)
 
     def _is_lost(self, bookmark: Bookmark) -> bool:
-        """Whether it is of an entry behind the last one that a rebuild found; there the table leaps."""
+        """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epochs:
             leaps = epoch - before >= RECOVERY_EPOCHS
@@ -96,7 +96,7 @@ class History:
         return bookmark.sequence == 0 or epoch is None or epoch == bookmark.epoch
 
     def _epoch_of(self, sequence: int) -> int | None:
-        """None if the table does not reach that far back: a copy that just started was not told it yet."""
+        """Return the entry's epoch, or None if the table does not reach it, as in a copy that just started."""
         index = bisect_right(self._epochs, sequence, key=lambda entry: entry[1])
         return self._epochs[index - 1][0] if index else None
 

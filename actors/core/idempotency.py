@@ -46,7 +46,7 @@ class Keys:
         self._bytes = 0
 
     def add(self, sequence: int, notes: bytes) -> None:
-        """Takes the notes that the next entry carries; raises `Corrupt` if they are none."""
+        """Add the encoded notes of the next entry. Raise `Corrupt` if they are invalid."""
         if not notes:
             return
         try:
@@ -58,7 +58,7 @@ class Keys:
         self.remember(sequence, found)
 
     def remember(self, sequence: int, notes: Sequence[bytes]) -> None:
-        """Takes the notes of one entry; raises as `add`."""
+        """Add the decoded notes of one entry. Raise `Corrupt` if one is truncated."""
         for note in notes:
             if len(note) < KEY_BYTES:
                 raise Corrupt(
@@ -75,27 +75,27 @@ class Keys:
                 self._bytes -= len(oldest)
 
     def outcome(self, key: bytes) -> bytes | None:
-        """What came of the write with this key; None if no entry that is remembered has it."""
+        """Return the encoded result of the write with this key, or None if the key is unknown."""
         found = self._notes.get(key)
         return found[1][KEY_BYTES:] if found else None
 
     def may_have_forgotten(self, since: int) -> bool:
-        """Whether a note of an entry behind this sequence may be gone."""
+        """Return whether a key of an entry after the sequence number `since` may have been evicted."""
         return since < self.floor
 
     def copy(self) -> Keys:
-        """The same, which goes its own way from here."""
+        """Return an independent copy."""
         other = type(self)(self.floor, most=self._most, most_bytes=self._most_bytes)
         other._notes, other._bytes = dict(self._notes), self._bytes
         return other
 
     def encode(self) -> bytes:
-        """The bytes from which `decode` makes the same."""
+        """Return the stored form of the table."""
         return msgspec.msgpack.encode(_Stored(self.floor, list(self._notes.values())))
 
     @classmethod
     def decode(cls, encoded: bytes, sequence: int) -> Keys:
-        """The keys at the entry of that sequence; raises `Corrupt`. Without bytes nothing is remembered of it."""
+        """Decode the table stored at entry `sequence`, or raise `Corrupt`. Empty input gives an empty table."""
         if not encoded:
             return cls(sequence)
         try:
@@ -114,7 +114,7 @@ class Keys:
 
 
 def _check(stored: _Stored, sequence: int) -> None:
-    """Raises `Corrupt` unless these can be the notes of entries behind the floor up to that one, in order."""
+    """Raise `Corrupt` unless the notes have unique keys and ascend from the floor to at most `sequence`."""
     sequences = [stored.floor, *(at for at, _ in stored.notes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.floor < 0 or sequences[-1] > sequence:

@@ -16,7 +16,8 @@ from raylite.actors.core.log_effects import (
     StoreFounded,
     StorePiece,
 )
-from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.log_index import Base as Base  # noqa: PLC0414
+from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
@@ -59,7 +60,7 @@ class HeldLog:
 
     @property
     def start(self) -> Base | None:
-        """`base` with what the log up to there says; None if it has no members yet."""
+        """The base of the whole log with its metadata, or None if the log has no members yet."""
         return self.older[0].start if self.older else self.index.base_at(0)
 
     @property
@@ -70,7 +71,7 @@ class HeldLog:
         return self.index.locations[0].segment if self.index.locations else None
 
     def forget(self, segment: int) -> None:
-        """Leave it to the disk to know the pieces before this segment, but for those that may yet be cut away."""
+        """Drop the committed pieces before this segment from the index. They stay on disk."""
         index = self.index
         count = bisect_left(index.locations, segment, key=lambda location: location.segment)
         count = index.whole(count)
@@ -83,7 +84,7 @@ class HeldLog:
             index.trim(count, end)
 
     def part_behind(self, place: Bookmark) -> Part | None:
-        """The part in which forgotten pieces follow this place, None if there is none."""
+        """Return the unindexed part that holds the pieces after `place`, or None."""
         if place == self.index.base or place.sequence > self.index.base.sequence:
             return None
         starts = ((part, part.start.place) for part in reversed(self.older))
@@ -102,16 +103,16 @@ class HeldLog:
         return [StoreFounded(members)]
 
     def rebase(self, base: Base) -> list[Store]:
-        """Begin behind `base`, which is confirmed, with nothing else, unless more than that is known to be held."""
+        """Restart the log after the committed entry `base`, unless it holds that entry or a later commit."""
         if self.index.find(base.place) is not None or self.confirmed.sequence >= base.place.sequence:
             return []
         self.begin_behind(base)
         return [StoreBase(base)]
 
     def trim(self, held: Bookmark) -> list[Store]:
-        """Let go of what cold storage holds, up to `held`, as far as it is known here to be confirmed.
+        """Drop the entries up to `held`, which cold storage has, but not beyond the local commit position.
 
-        Of an older part all or nothing: what its last entries say is not known.
+        An unindexed part is dropped only as a whole, because the metadata of its entries is not in memory.
         """
         end = min(held, self.confirmed, key=lambda place: place.sequence)
         base: Base | None = None
@@ -126,7 +127,7 @@ class HeldLog:
         return [StoreBase(base)]
 
     def begin_behind(self, base: Base) -> None:
-        """Let the log begin behind `base`: what follows that entry stays if the log holds it, else nothing does."""
+        """Start the log after `base`. Later entries are kept only if the log contains that entry."""
         count = self.index.find(base.place)
         if count is None and base.place.sequence <= self.index.base.sequence:
             passed = bisect_right(self.older, base.place.sequence, key=lambda part: part.start.place.sequence)
@@ -146,7 +147,7 @@ class HeldLog:
         self.confirmed = self.index.base
 
     def extend(self, start: int, pieces: Sequence[Piece], encoded: Sequence[bytes]) -> list[Store]:
-        """Have `pieces` stand from the `start`-th place on; raises `Corrupt` if that is damage."""
+        """Store `pieces` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
         index, effects = self.index, list[Store]()
         kept = self._kept(start, pieces) if start < len(index.pieces) else start
         if kept < len(index.pieces):
@@ -177,7 +178,7 @@ class HeldLog:
         return len(self.index.pieces)
 
     def confirm(self, message: m.Append) -> list[Store]:
-        """Take over the leader's confirmed mark as far as this append, which is held by now, lets it count."""
+        """Advance the commit position to the leader's, as far as this stored append proves that the logs match."""
         confirmed = message.confirmed
         if confirmed.sequence <= self.confirmed.sequence:
             return []

@@ -14,7 +14,7 @@ from raylite.policies.quorum import Members
 
 
 def note_epoch(epochs: list[tuple[int, int]], place: Bookmark) -> None:
-    """Has a table of epochs tell that this entry is the first of another one. The oldest of many go."""
+    """Record this entry as the first of a new epoch, and evict the oldest epochs above the limit."""
     epochs.append((place.epoch, place.sequence))
     del epochs[: -limits.REMEMBERED_EPOCHS]
 
@@ -74,7 +74,7 @@ class LogIndex:
         return self._members[-1][1] if self._members else None
 
     def found(self, members: Members) -> None:
-        """Name the members that the log began with; the pieces that came before this was known stay."""
+        """Set the initial membership. Pieces that arrived earlier are kept."""
         self._members.insert(0, (-1, members))
 
     def place(self, count: int) -> Bookmark:
@@ -93,7 +93,7 @@ class LogIndex:
         return count
 
     def base_at(self, count: int) -> Base | None:
-        """What the first `count` pieces say, which end with a whole entry; None if the log has no members yet."""
+        """Return the base after `count` pieces, which must end an entry. Return None if there are no members."""
         place = self.place(count)
         members = next((one for end, one in reversed(self._members) if end < count), None)
         if members is None:
@@ -103,7 +103,7 @@ class LogIndex:
 
     @property
     def first_base(self) -> Base | None:
-        """`base` with its members; of a log that was never told whom it began with the first that it names."""
+        """The log's base. If the initial membership is unknown, it has the first membership in the log."""
         return self.base_at(0) or (Base(self.base, self._members[0][1]) if self._members else None)
 
     def _time_us(self, count: int) -> int:
@@ -135,7 +135,7 @@ class LogIndex:
             note_epoch(self.epochs, place)
 
     def trim(self, count: int, base: Base) -> None:
-        """Begin behind the first `count` pieces, which is `base`."""
+        """Drop the first `count` pieces, which end at `base`."""
         for place in (self.base, *(piece.place for piece in self.pieces[: count - 1])):
             del self._next[place.digest]
         del self.pieces[:count], self.locations[:count]
@@ -173,7 +173,7 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     time_us: int = 0
 
     def after(self, pieces: Sequence[Piece]) -> Base:
-        """What the log says behind these pieces, which follow this, up to the end of an entry."""
+        """Return the base after these pieces. They must follow this base and end with a complete entry."""
         members = next((piece.members for piece in reversed(pieces) if piece.members), self.members)
         epochs = list(self.epochs)
         for piece in pieces:

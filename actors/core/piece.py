@@ -170,7 +170,7 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
 
 
 def runs(pages: Pages) -> Iterator[tuple[int, bytes]]:
-    """The pages as they can be written at once: the first number of those that follow each other, and all of them."""
+    """Yield each run of consecutive pages as its first page number and its concatenated contents."""
     first = 0
     for end, number in enumerate(pages.numbers, 1):
         if end == len(pages.numbers) or pages.numbers[end] != number + 1:
@@ -188,7 +188,7 @@ def notes_of(header: Header) -> bytes:
 
 
 def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:
-    """The piece that these bytes are when they follow `previous`; raises `Corrupt` if they cannot."""
+    """Return the metadata of the piece that follows `previous`. Raise `Corrupt` if it is out of order."""
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
         raise Corrupt(
@@ -222,7 +222,7 @@ def check_end(pieces: Sequence[Piece], end: Bookmark) -> None:
 
 
 def count_same(mine: Iterable[Piece], theirs: Iterable[Piece]) -> int:
-    """How many pieces two runs that follow the same place have in common before they part, or one ends."""
+    """Return the length of the common prefix of two runs that start at the same position."""
     count = 0
     for one, other in zip(mine, theirs, strict=False):
         if one.place.digest != other.place.digest:

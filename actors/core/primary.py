@@ -20,7 +20,8 @@ import msgspec
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
-from raylite.actors.core.gate import Queries, Respond
+from raylite.actors.core.gate import Queries
+from raylite.actors.core.gate import Respond as Respond  # noqa: PLC0414
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
 from raylite.actors.core.piece import Piece
@@ -87,7 +88,7 @@ class PrimaryCore:
 
     @property
     def epoch(self) -> int:
-        """The epoch of this reign, or the one that it asks for."""
+        """The epoch of this primary, or the epoch that its takeover proposes."""
         return self.takeover.epoch
 
     @property
@@ -97,20 +98,20 @@ class PrimaryCore:
 
     @property
     def contacts(self) -> tuple[Member, ...]:
-        """The followers that connections are needed to; it grows when a newcomer is to join."""
+        """The followers to connect to, including those that are about to become members."""
         if self.leader is None:
             return self.takeover.members.everyone
         return tuple(peer.member for peer in self.leader.peers.values() if peer.member is not None)
 
     @property
     def confirmed(self) -> Bookmark | None:
-        """The newest confirmed entry that this reign knows of."""
+        """The newest entry that this primary knows to be committed."""
         return self.leader.confirmed if self.leader else None
 
     # Events of the relay
 
     def begin(self, adopted: take.Adopted, now: float) -> list[Effect]:
-        """A quorum has promised: go on from what is adopted, and confirm a first entry of the own epoch."""
+        """Start to lead from the adopted log, and commit the first entry of the new epoch."""
         self.phase = Phase.CONFIRMING
         self.leader = self._make_leader(adopted, now)
         self.history = History(adopted.tail, adopted.epochs)
@@ -119,7 +120,7 @@ class PrimaryCore:
         return [Begin(adopted), *probes]
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
-        """A follower's connection is there."""
+        """Handle a new connection to a follower."""
         self._connected.add(peer_id)
         if self.phase is Phase.OVER:
             return []
@@ -135,14 +136,14 @@ class PrimaryCore:
             self.leader.lost(peer_id)
 
     def follow(self, replica: str, confirmed: Bookmark, now: float) -> list[Effect]:
-        """A replica asks for the stream; raises `NotPrimary` if this reign is not open yet, or certainly over."""
-        reigns = self.phase in (Phase.REPLAYING, Phase.OPEN) and confirmed.epoch <= self.epoch
-        if self.leader is None or not reigns:
+        """Start streaming to a replica. Raise `NotPrimary` if this primary is not ready or has been replaced."""
+        is_leading = self.phase in (Phase.REPLAYING, Phase.OPEN) and confirmed.epoch <= self.epoch
+        if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
         return self._carry(self.leader.follow(replica, confirmed, now), now)
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
-        """A peer's answer to a promise or an append; if the database is deleted, so is this reign's end."""
+        """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
         if isinstance(reply, m.Unknown) and reply.dropped:
             return [lead.Fenced(self.epoch), *self._end()]
         if self.phase is Phase.OVER:
@@ -170,13 +171,13 @@ class PrimaryCore:
         return self._carry(self.leader.fetched(peer_id, reply, pieces, now), now)
 
     def missing(self, peer_id: str, first: int, now: float) -> list[Effect]:
-        """The bytes of ordinal `first` are not at hand any more."""
+        """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
         return self._carry(self.leader.missing(peer_id, first, now), now)
 
     def committed(self, pieces: Sequence[Piece], now: float) -> list[Effect]:
-        """Pieces that the database's thread has made, in order."""
+        """Replicate new pieces from the database thread, in order."""
         if self.leader is None or self.history is None or self.phase is Phase.OVER:
             return []
         for piece in pieces:
@@ -185,7 +186,7 @@ class PrimaryCore:
         return self._carry(self.leader.propose(pieces, now), now)
 
     def replayed(self) -> list[Effect]:
-        """The own file is at the place that `Replay` named: entries can be made now, also the one that waits."""
+        """Open for queries now that the file has reached the `Replay` position. Return deferred proposals."""
         if self.phase is not Phase.REPLAYING:
             return []
         self.phase = Phase.OPEN
@@ -193,7 +194,7 @@ class PrimaryCore:
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
-        """Begin to replace the members; nothing happens while another change is under way or before it is open."""
+        """Start a membership change, unless one is in progress or the primary is not open."""
         if self.phase is not Phase.OPEN or self.leader is None:
             return []
         known = set(self.leader.peers)
@@ -203,7 +204,7 @@ class PrimaryCore:
         return self._carry(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
-        """The passing of time; call it every tenth of a lease or more often."""
+        """Run the timers. Call this at least ten times per minimum lease."""
         if self.phase is Phase.OVER:
             return []
         if self.leader is None:
@@ -212,9 +213,9 @@ class PrimaryCore:
         return [*self._carry(self.leader.tick(now), now), *(self.queries.tick(now) if self.queries else ())]
 
     def is_stranded(self, now: float) -> bool:
-        """Whether this reign can never begin: who had the log's end has gone before anybody else had it.
+        """Return whether the only follower with the adopted tail was lost before the tail was replicated.
 
-        The next one takes over what the others have; that end was confirmed to nobody.
+        This primary can then never open. The tail was not committed, so the next primary can adopt a shorter log.
         """
         if self.phase is not Phase.CONFIRMING or self.leader is None or not self.leader.is_stranded(now):
             self._stranded_at = math.inf
@@ -223,7 +224,7 @@ class PrimaryCore:
         return now - self._stranded_at >= 2 * self._lease_seconds
 
     def stop(self) -> Sequence[Effect]:
-        """Ends the reign: whoever waits is told that the outcome is unknown, or to ask again."""
+        """Stop the primary and fail all held responses."""
         return self._end()
 
     # Steps
@@ -255,7 +256,7 @@ class PrimaryCore:
         return Queries(self.name, leader, history)
 
     def _carry(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
-        """What the leader wants, with what follows from it here."""
+        """Return the leader's effects together with the phase changes and responses that they cause."""
         carried: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Propose) and self.phase is not Phase.OPEN:

@@ -26,7 +26,7 @@ class State(enum.Enum):
 
 
 def peer_of(member: Member) -> str:
-    """The peer id of a follower: an incarnation is made once, so no two logs share it."""
+    """Return a follower's peer id. Each incarnation is unique, so no two logs share an id."""
     return f"{member.follower}/{member.incarnation}"
 
 
@@ -79,51 +79,51 @@ class Peer:
         return self.state is not State.AWAY
 
     def has_room(self, inflight_bytes: int) -> bool:
-        """Whether more may be on its way, of which so many bytes may be; one piece always may."""
+        """Return whether flow control allows another append. One piece is allowed whatever its size."""
         return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.full
 
     def expects(self, number: int) -> bool:
-        """Whether an answer to this message is to what was sent since the newest probe."""
+        """Return whether this message was sent at or after the latest probe."""
         return self.connected and number >= self.numbers_from
 
     def answers(self, now: float) -> bool:
-        """Whether it has answered lately. The answers of an isolated follower do not count."""
+        """Return whether the peer has replied recently. An isolated follower never counts."""
         return now - self.heard_at < PEER_SILENCE_SECONDS and self.conflict is None
 
     def is_stuck(self, now: float) -> bool:
-        """Whether what was sent is overdue."""
+        """Return whether a reply is overdue."""
         since = self._inflight[0][2] if self._inflight else now
         if self.state in (State.CATCHING_UP, State.PROBING):
             since = self._sent_at
         return self.connected and now - max(since, self.heard_at) > 4 * RETRY_SECONDS
 
     def wants_heartbeat(self, now: float) -> bool:
-        """Whether it has been sent nothing for a while; one that is full and behind would be sent nothing else."""
+        """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
         idle = self.state is State.STREAMING or (self.full and self.state is State.CATCHING_UP)
         return idle and now - self._sent_at >= HEARTBEAT_SECONDS
 
     def wants_fetch(self) -> bool:
-        """Whether a read for it came to nothing and should be tried again."""
+        """Return whether a failed catch-up read should be retried."""
         return self.state is State.CATCHING_UP and self._stalled and not self.full
 
     def disconnect(self) -> None:
-        """Nothing that was on its way will be answered, and one that starts anew cuts off half an entry."""
+        """Forget the messages in flight, and `reached`: a restarted peer drops an incomplete entry."""
         self.reached = None
         self._reset(State.AWAY)
 
     def probe(self, end: int, place: Bookmark, number: int, now: float) -> None:
-        """From `number` on, ask whether it holds everything below ordinal `end`, up to `place`."""
+        """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `place`?"""
         self._reset(State.PROBING)
         self.next, self.next_place = end, place
         self.numbers_from, self._sent_at = number, now
 
     def stream_from(self, ordinal: int, place: Bookmark) -> None:
-        """It holds everything below `ordinal`, which ends at `place`: go on from there."""
+        """Start streaming at `ordinal`. The peer holds the log up to `place`."""
         self.state, self.next, self.next_place = State.STREAMING, ordinal, place
         self.place = self.sent = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
-        """What follows `after` is being read for it."""
+        """Start a catch-up from the position `after`."""
         self._reset(State.CATCHING_UP)
         self.place, self._sent_at = after, now
 
@@ -133,25 +133,25 @@ class Peer:
         self.conflict, self.acked = confirmed, -1
 
     def stall(self) -> None:
-        """The read came to nothing; the next tick tries again."""
+        """Record a failed catch-up read. The next tick retries it."""
         self._stalled = True
 
     def sends(self, number: int, size: int, now: float) -> None:
-        """A message leaves that carries `size` bytes."""
+        """Record that a message with `size` bytes of pieces was sent."""
         self._inflight.append((number, size, now))
         self._inflight_bytes += size
         self._sent_at = now
 
     def sends_fetched(self, number: int, place: Bookmark, now: float) -> None:
-        """What was read for it leaves."""
+        """Record that fetched pieces up to `place` were sent."""
         self.sent, self.numbers_from, self._sent_at = place, number, now
 
     def acknowledge(
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
     ) -> None:
-        """It answered message `number`, so it has answered all before (a connection keeps their order).
+        """Record the reply to message `number`. Connections are ordered, so it covers all earlier messages.
 
-        leased: by that message it renewed its lease; room: its disk has room; wall_us: see `Appended`.
+        See `Appended` for `leased`, `room` and `wall_us`.
         """
         self.heard_at, self.refuses = now, False
         self.low, self.full = not room, self.full and not room
@@ -164,12 +164,12 @@ class Peer:
                 self.clock_us = wall_us - int(sent_at * 1e6)
 
     def fill(self, now: float) -> None:
-        """It refused something because its disk is full."""
+        """Record that the peer rejected a message because its disk is full."""
         self.heard(now)
         self.low = self.full = True
 
     def heard(self, now: float) -> None:
-        """It answered something."""
+        """Record a reply of any kind."""
         self.heard_at, self.refuses = now, False
 
     def _reset(self, state: State) -> None:

@@ -26,12 +26,12 @@ class Voters:
         self.add(members.everyone, now)
 
     def use(self, members: Members, now: float) -> None:
-        """From now on these count."""
+        """Switch to a new membership."""
         self.members = members
         self.add(members.everyone, now)
 
     def add(self, members: Iterable[Member], now: float) -> None:
-        """Make peers of those who are none yet."""
+        """Create a peer for each of these members that has none."""
         for member in members:
             if member not in self._followers:
                 peer = self._make_peer(member, now)
@@ -66,11 +66,11 @@ class Voters:
     # How they are
 
     def answering(self, now: float) -> int:
-        """How many members have answered lately."""
+        """Return the number of members that have replied recently."""
         return sum(self._followers[member].answers(now) for member in self.members.everyone)
 
     def clock_us(self, now: float) -> int | None:
-        """What the middle one of their clocks adds to this process's seconds; None without a quorum of them."""
+        """Return the median offset of the followers' wall clocks, or None if no quorum has reported one."""
         if not self._is_quorum(lambda peer: peer.clock_us is not None, now):
             return None
         answering = [peer for peer in self._followers.values() if peer.answers(now)]
@@ -78,20 +78,20 @@ class Voters:
         return clocks[len(clocks) // 2]
 
     def has_quorum(self, now: float) -> bool:
-        """Whether enough followers have answered lately for a write to have a chance."""
+        """Return whether a quorum has replied recently."""
         return self._is_quorum(lambda peer: True, now)
 
     def has_room(self, now: float) -> bool:
-        """Whether enough of those who answer have room on their disks for new writes to be begun."""
+        """Return whether a responsive quorum has enough disk space for new writes."""
         return self._is_quorum(lambda peer: not peer.low, now)
 
     def can_store(self, now: float) -> bool:
-        """Whether enough of those who answer still take what is sent to them."""
+        """Return whether a responsive quorum still accepts appends."""
         return self._is_quorum(lambda peer: not peer.full, now)
 
     @property
     def low(self) -> list[str]:
-        """The members that have said that their disks have little room, or none."""
+        """The members that report low disk space."""
         return sorted(member.follower for member in self.members.everyone if self._followers[member].low)
 
     def _is_quorum(self, fits: Callable[[Peer], bool], now: float) -> bool:
@@ -99,7 +99,7 @@ class Voters:
         return is_quorum(self._deciding(), chosen)
 
     def _deciding(self) -> Members:
-        """Of whom a quorum is needed, of every set, for a lease and for anything new to begin."""
+        """Return the member sets whose quorums are needed for the lease and for admission."""
         return self.members
 
 
@@ -124,7 +124,7 @@ class Confirmation:
         self.agreed = 0
 
     def advance(self, now: float) -> bool:
-        """Whether more is confirmed, now that followers have acknowledged more."""
+        """Apply the latest acknowledgements. Return whether the commit position advanced."""
         former, ordinal = self.agreed, int(agreed(self._voters.members, self._voters.acked))
         if ordinal <= former:
             return False
@@ -138,7 +138,7 @@ class Confirmation:
 
     @property
     def reigns(self) -> bool:
-        """Whether an entry of the own epoch is confirmed."""
+        """Whether an entry of the leader's own epoch is committed."""
         return self.ordinal > 0
 
     @property

@@ -50,9 +50,10 @@ class Shipping:
         self.number = 0
 
     def pump(self, peer: Peer, now: float) -> list[Ship]:
-        """All that this peer misses and may have on its way to it.
+        """Return the appends that the peer lacks and that flow control allows.
 
-        A replica can show an entry once it is confirmed: unless much waits, it gets both in one message.
+        Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
+        both the entry and its commit.
         """
         shipped: list[Ship] = []
         ahead = peer.member is not None or self._confirmation.unconfirmed > self._bounds.ahead_pieces
@@ -74,7 +75,7 @@ class Shipping:
         return shipped
 
     def push(self, peer: Peer, now: float) -> list[Ship]:
-        """The same, or at least a heartbeat, so that it hears at once of what is confirmed."""
+        """Like `pump`, but send at least a heartbeat, so that the peer learns the commit position immediately."""
         return self.pump(peer, now) or [self.heartbeat(peer, now)]
 
     def heartbeat(self, peer: Peer, now: float) -> Ship:
@@ -85,13 +86,13 @@ class Shipping:
         return Ship(peer.id, self.number, place, peer.next, peer.next, place, self._mark(peer, peer.next))
 
     def probe(self, peer: Peer, now: float) -> Ship:
-        """Asks a peer whether it holds everything."""
+        """Ask the peer whether it holds the whole log."""
         end = self._window.end
         peer.probe(end, self._window.place(end), self.number + 1, now)
         return self.heartbeat(peer, now)
 
     def _mark(self, peer: Peer, end: int) -> Bookmark:
-        """The confirmed mark for a message that ends at ordinal `end`: a replica shows only what it then holds."""
+        """Return the commit position for a message that ends at `end`. For a replica it is capped at `end`."""
         if peer.member is not None or end >= self._confirmation.ordinal:
             return self._confirmation.place
         return self._window.place(self._window.whole(end))

@@ -90,7 +90,7 @@ class Follower(Service):
                 return self._logs.receive(payload)
 
     async def _trim(self, logs: StoredLogs, payload: m.Trim) -> Payload | None:
-        """Forgets only what this node could read from cold storage again; raises what looking there does."""
+        """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         if boottime() >= self._look_at:
             if self._looks:  # it hangs, maybe, and every look takes a thread that reads need
                 raise Unreachable(self.name, "the follower is still checking its access to cold storage")
@@ -179,9 +179,9 @@ class Follower(Service):
         ]
 
     async def _miss_primaries(self, logs: StoredLogs) -> None:
-        """Tells the registry of primaries that were heard since this start and are silent for two leases.
+        """Report primaries that were active since this start and have been silent for two leases.
 
-        It may be the registry's own; then whoever cannot reach it replaces it (`Surroundings.report_silent`).
+        If the registry's own primary is silent, `Surroundings.report_silent` replaces it.
         """
         gone: set[str] = set()
         lease_seconds = self.settings.config.lease_seconds
@@ -194,9 +194,9 @@ class Follower(Service):
                 await asyncio.sleep(lease_seconds)
 
     async def _leave_others(self, logs: StoredLogs) -> None:
-        """Lets go of databases that other followers hold by now.
+        """Drop the logs of databases that have moved to other followers.
 
-        Nobody trims those logs any more, and all segments that came after them would stay until the disk is full.
+        No primary compacts these logs, so they would pin all later segments until the disk is full.
         """
         seconds, left = limits.FORMER_SECONDS, False
         while True:
@@ -215,7 +215,7 @@ class Follower(Service):
         return history_of(open_archive(self.settings.cold, self.settings.system_id, database))
 
     async def _remove_leftovers(self) -> None:
-        """So that the copies of all databases that were ever here do not fill this node's disk."""
+        """Delete unused database copies periodically, so that they do not fill the disk."""
         leftovers = Leftovers(self.place("databases"))
         while True:
             await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
@@ -229,7 +229,7 @@ class Follower(Service):
             logs.close()
 
     async def status(self) -> ActorStatus:
-        """How this follower is."""
+        """Return the follower's state and problems."""
         lost = self._logs.damaged if self._logs else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "

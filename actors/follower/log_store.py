@@ -110,13 +110,13 @@ class StoredLogs:
         return [database for database, log in self._logs.items() if log.gave_up]
 
     def missed(self, now: float, seconds: float) -> list[str]:
-        """Databases whose primaries were heard, and are missed for so long, by id."""
+        """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
         return [name for name, log in self._logs.items() if log.missed_seconds(now) >= seconds]
 
     def unled(self, now: float, seconds: float) -> list[str]:
-        """Databases for whose logs older segments stay, though no leader was heard for so long: by id, oldest first.
+        """Return the ids of databases that pin old segments and have had no leader for `seconds`.
 
-        Before them those whose logs are given up.
+        Discarded logs come first, then the others from oldest to newest.
         """
         older = [
             (segment, database)
@@ -145,7 +145,7 @@ class StoredLogs:
         return m.Lacking("", tuple(name for name, one in payload.holdings if held.get(name) != one))
 
     def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
-        """The answer to a relay message, once what it vouches for is durable; raises `StorageFailed`."""
+        """Handle a replication message. The reply is sent after the sync. Raises `StorageFailed`."""
         log = self._logs.get(payload.database)
         reply: Later[Payload] = Later(loop=self._loop)
         if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
@@ -208,7 +208,7 @@ class StoredLogs:
             self._discard()
 
     def _discard(self) -> None:
-        """Gives back segments that nobody needs."""
+        """Delete the segments that no log needs."""
         first = first_needed(self._logs.values(), self.journal.newest)
         if first > self.journal.oldest:
             if self.journal.unsynced:
@@ -224,7 +224,7 @@ class StoredLogs:
         self.journal.close()
 
     def _join(self, database: str) -> m.Joined:
-        """Makes an incarnation and an empty log. Of one that was there before nothing answers any more."""
+        """Create a new incarnation with an empty log. It replaces any earlier incarnation."""
         incarnation = token_hex(8)
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
@@ -264,7 +264,7 @@ class StoredLogs:
                 self._hold(self._search(log, effect))
 
     def _let_go(self, log: core.FollowerLog) -> None:
-        """Of one that is deleted nothing is kept but that."""
+        """Replace the log of a deleted database with a tombstone."""
         if log.dropped:
             del self._logs[log.database]
             self.conflicts.pop(log.database, None)
@@ -272,14 +272,14 @@ class StoredLogs:
             self._deleted[log.database] = keep_deleted(log.database)
 
     def _answer(self, reply: Later[Payload], message: Payload) -> None:
-        """Lets the reply leave once all that was written is synced: with all that comes in this turn."""
+        """Queue a reply for the sync at the end of this iteration of the event loop."""
         self._replies.append((reply, message))
         if not self._committing:
             self._committing = True
             self._loop.call_soon(self._commit)
 
     def _commit(self) -> None:
-        """Once the journal is broken nothing leaves: this process ends."""
+        """Sync the journal and send the queued replies. If the sync fails, crash without replying."""
         replies, self._replies, self._committing = self._replies, [], False
         try:
             if self.journal.unsynced:
@@ -330,7 +330,7 @@ class StoredLogs:
 
 
 def _most_bytes(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
-    """No more than this is written for a request, but for a confirmed mark that comes alone."""
+    """Return an upper bound on the bytes that a request writes, not counting a lone commit position."""
     record = HEAD_BYTES + len(payload.database.encode()) + PLACE_BYTES
     match payload:
         case m.Append() if payload.pieces or (log and payload.epoch > log.allegiance.promised):

@@ -32,10 +32,12 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 def claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
-    """A descriptor that holds the directory's lock; an empty directory becomes this owner's, durably.
+    """Lock the directory and return the lock's descriptor. An empty directory is durably assigned to `owner`.
 
-    Raises `Unreachable` if another process holds the lock for `seconds`, `ForeignDirectory` if it is another's,
-    `StorageFull` if there is no room for its first files.
+    Raises:
+        Unreachable: Another process held the lock for `seconds`.
+        ForeignDirectory: The directory has another owner.
+        StorageFull: There is no space for the lock file or the owner file.
     """
     with full_as_error(directory):
         return _claim(files, directory, owner, seconds)

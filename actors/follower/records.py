@@ -126,7 +126,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
 
 def take_apart(record: Record) -> Parts:
-    """The record as bytes; the piece's own are not copied."""
+    """Split a record into its encoded fields, without copying a piece's data."""
     database = record.database.encode()
     if len(database) > ID_BYTES:
         raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
@@ -160,7 +160,7 @@ def check_readable(kind: int, payload: memoryview) -> None:
 
 
 def decode_change(kind: int, payload: memoryview) -> Change:
-    """The change in a payload, whatever its kind but PIECE; raises `Corrupt` if it is none."""
+    """Decode the payload of any record except a PIECE. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
             case Kind.CONFIRMED:

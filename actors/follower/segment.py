@@ -106,7 +106,7 @@ class OpenSegment:
 
     @property
     def unmarked(self) -> bool:
-        """Whether the disk does not say yet that all is synced which is."""
+        """Whether there are synced records that no durable sync mark covers yet."""
         return min(self.needed, self.synced) > self._noted
 
     @property
@@ -164,7 +164,7 @@ def create(files: Files, directory: Path, header: Header, body: bytes, sizes: Se
 
 
 def prepare(files: Files, directory: Path, size: int) -> bool:
-    """Whether the file that becomes the next segment is preallocated; False if there is no room for it."""
+    """Preallocate the file for the next segment. Return False if there is no space."""
     with suppress(StorageFull), full_as_error(directory):
         descriptor = files.open(directory / _SPARE, create=True)
         try:
