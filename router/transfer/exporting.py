@@ -85,7 +85,7 @@ class Exporter:
                 except Unavailable as error:
                     last = error
             waited = asyncio.get_running_loop().time() - began
-            if not isinstance(last, Unreachable | NotPrimary) or waited > limits.QUERY_SECONDS:
+            if not isinstance(last, Unreachable | NotPrimary) or waited > self._router.config.query_seconds:
                 raise last
             await asyncio.sleep(RETRY.delay(failures, machine.here.random()))
         raise AssertionError("unreachable: the time ends the loop")

@@ -113,7 +113,7 @@ class Importer:
                 way = Way(self._router, await self._router.primary(), self._stop)
                 return way, await way.ask(OpenImport(self._database_id, kind, size), Opened)
             except _AGAIN:
-                if asyncio.get_running_loop().time() - began > limits.QUERY_SECONDS:
+                if asyncio.get_running_loop().time() - began > self._router.config.query_seconds:
                     raise
                 await asyncio.sleep(RETRY.delay(failures, machine.here.random()))
         raise AssertionError("unreachable: the time ends the loop")
