@@ -562,7 +562,7 @@ def test_a_write_whose_answer_is_lost_is_unknown_and_counts_as_one() -> None:
 
     database, seen = background.run(make()), dbapi.Seen()
     connection, other = (dbapi.connect(database, isolation_level=None, seen=seen) for _ in range(2))
-    world.on(NEAR, NoReply("it", "the connection ended"))
+    world.on(PRIMARY, NoReply("it", "the connection ended"))
     world.on(PRIMARY, StorageFull("/data", "no space left"))
     with pytest.raises(dbapi.OutcomeUnknown) as caught:
         connection.execute(WRITE)
