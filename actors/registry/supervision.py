@@ -64,7 +64,7 @@ class Supervision:
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self._replace_seconds = REPLACE_LEASES * config.lease_seconds
-        # A new primary may wait out its predecessor's lease, and then the one that restarted followers assume.
+        # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         self._start_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(config)
         self._cluster, self._config_of, self._clock = cluster, config_of, clock
         self._inspect, self._node_answers, self._unchanged = inspect, node_answers, unchanged
