@@ -8,7 +8,6 @@ import os
 import sys
 import traceback
 from collections.abc import Generator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +34,7 @@ from raylite.actors.cluster.ray_actors import (
 )
 from raylite.actors.cluster.survey import followers_of
 from raylite.actors.core import messages as m
+from raylite.actors.executor import DaemonExecutor, to_daemon_thread
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
@@ -104,7 +104,7 @@ def changing(name: str) -> Generator[None]:
         ) from error
 
 
-_lookups = ThreadPoolExecutor(8, "raylite-lookup")
+_lookups = DaemonExecutor(8, "raylite-lookup")
 """With Ray's head away each lookup blocks for long: that takes no thread from anybody else."""
 
 
@@ -151,7 +151,7 @@ def _revival(registry: Any) -> asyncio.Task[bool]:
 
 
 async def _revive(registry: Any) -> bool:
-    plan = await asyncio.to_thread(nodes.recall)
+    plan = await to_daemon_thread(nodes.recall)
     if plan is None:
         return False
 

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,6 +24,7 @@ from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylite.actors.cluster.nodes import NO_REGION, NODE_LABEL, REGION_LABEL, incompatible_nodes, live_nodes
+from raylite.actors.executor import to_daemon_thread
 from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
 from raylite.policies import limits
@@ -106,7 +108,7 @@ async def request(actor: str, request: TransferRequest, seconds: float) -> Trans
 
 async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | None:
     try:
-        handle = await asyncio.to_thread(ray.get_actor, actor, namespace=NAMESPACE)
+        handle = await to_daemon_thread(partial(ray.get_actor, actor, namespace=NAMESPACE))
     except ValueError as error:
         raise Unreachable(actor_in_words(actor), "the actor is not running") from error
     try:
@@ -123,7 +125,7 @@ async def asked(work: Callable[..., T], *arguments: object) -> T:
     """What `work` asks of Ray, off the event loop; raises an `Error` if Ray's head does not answer."""
     try:
         async with asyncio.timeout(limits.START_SECONDS):
-            return await asyncio.to_thread(work, *arguments)
+            return await to_daemon_thread(partial(work, *arguments))
     except (RayError, RuntimeError, TimeoutError) as error:
         if isinstance(error, TimeoutError):
             reason = "a request to the cluster timed out"

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import shutil
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -30,6 +29,7 @@ from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Source, Uploader
 from raylite.actors.core import messages as m
+from raylite.actors.executor import DaemonExecutor
 from raylite.actors.machine import boottime, token_hex, wall, wall_us
 from raylite.actors.primary.relay import Relay
 from raylite.actors.sqlite.engine import Execution
@@ -71,7 +71,7 @@ class _Ground:
     """What work with cold storage stands on in an actor. threads: of its own, so that nothing else holds it up."""
 
     def __init__(self, threads: int = 1) -> None:
-        self._threads = ThreadPoolExecutor(threads, "cold-storage")
+        self._threads = DaemonExecutor(threads, "cold-storage")
         self._is_closed = False
 
     def now(self) -> float:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 from raylite.actors import threads
 from raylite.actors.core.peers import Ship, Window
 from raylite.actors.core.piece import Made, Span, describe
+from raylite.actors.executor import DaemonExecutor
 from raylite.actors.service import Hold
 from raylite.policies.errors import Corrupt
 
-_readers = ThreadPoolExecutor(2, "pieces")
+_readers = DaemonExecutor(2, "pieces")
 """Heartbeats wait behind what these read: no copy or export may be in their way."""
 Send = Callable[[Ship, list[bytes]], None]
 Missing = Callable[[str, int], None]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import shutil
 import threading
@@ -10,7 +11,7 @@ import time
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Self
@@ -153,6 +154,8 @@ def init(
         joined = system.running_settings() or _start(path, cold, start)
         check_running_config(overrides, joined.config)
         _process.settings = joined
+        if _process.node is not None:
+            _shut_down_at_exit()
         undo.pop_all()
 
 
@@ -214,8 +217,8 @@ def local(
         settings: Timeouts and limits. See `init`.
 
     Returns:
-        A context manager that stops the system on exit. `shutdown` and the exit of the main thread also stop the
-        system.
+        A context manager that stops the system on exit. `shutdown` also stops the system, and so does the exit
+        of the process, after all non-daemon threads have ended.
 
     Raises:
         NotAllowed: This process is already connected to raylite, or was forked from a connected process.
@@ -248,14 +251,17 @@ def local(
             found, data_dir=str(path / "elsewhere")
         )  # asked, not read
         undo.pop_all()
-    _ends_with_python()
+    _shut_down_at_exit()
     return Running(_process.local)
 
 
-@cache
-def _ends_with_python() -> None:
-    """Nobody need call `shutdown`. What `atexit` calls is too late: by then executors take no more work."""
-    threading._register_atexit(shutdown)  # type: ignore[attr-defined]  # pyright: ignore
+def _shut_down_at_exit() -> None:
+    """Call `shutdown` once all non-daemon threads have ended.
+
+    `atexit` runs the newest handler first. Registering again puts this one before those that stop a new Ray node.
+    """
+    atexit.unregister(shutdown)
+    atexit.register(shutdown)
 
 
 def shutdown() -> None:
@@ -267,6 +273,8 @@ def shutdown() -> None:
     If `init` started an embedded Ray node, `shutdown` first uploads all acknowledged writes to cold storage. If the
     upload fails, `shutdown` issues a `RuntimeWarning` and still stops the node, and the writes remain in the data
     directory.
+
+    A process that started an embedded node or a local system calls `shutdown` automatically when it exits.
     """
     if _process.is_forked:
         return

@@ -318,6 +318,44 @@ def test_a_program_may_end_without_leaving_it() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "x\n", "")
 
 
+OUTLIVING = """
+import asyncio, threading, time
+import raylite
+
+async def count():
+    database = await raylite.connect_async("late")
+    return await database.prepare("SELECT count(*) AS n FROM t").first("n")
+
+def work():
+    threading.main_thread().join()
+    time.sleep(0.2)  # the exit hooks of `threading` have run by now
+    early.prepare("INSERT INTO t VALUES (1)").run()
+    late = raylite.connect("late", create=True)
+    late.exec("CREATE TABLE t (n); INSERT INTO t VALUES (zeroblob(3000000))")
+    late.fork("copy")  # reads from cold storage
+    print(asyncio.run(count()), late.with_session().prepare("SELECT count(*) FROM t").raw())
+
+raylite.local()
+early = raylite.connect("early", create=True)
+early.exec("CREATE TABLE t (n)")
+threading.Thread(target=work).start()
+"""
+
+
+def test_threads_can_query_after_the_main_thread_returns(tmp_path: Path) -> None:
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-c", OUTLIVING],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "1 [[1]]\n", "")
+    assert not list(tmp_path.glob("raylite-*")), "the shutdown at exit removes the temporary directory"
+
+
 def test_settings_apply_and_are_stored(tmp_path: Path) -> None:
     with raylite.local(tmp_path, settings={"query_seconds": 7}):
         assert asyncio.run(raylite.connect_async("shop", create=True)).seconds == 7
