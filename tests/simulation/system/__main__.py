@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from tests.simulation.system.room import Played, play
 from tests.simulation.system.run import Report, everything
-from tests.simulation.system.test_defects import DEFECTS
 
 TOLD = ("acknowledged", "refused", "unknown")
 
@@ -36,6 +35,8 @@ def main() -> int:
     given = parser.parse_args()
     number: int | None = given.defect
     if number is not None:
+        from tests.simulation.system.test_defects import DEFECTS
+
         print(DEFECTS[number].what)
         DEFECTS[number].put_back(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:

@@ -14,10 +14,12 @@ import traceback
 import warnings
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import apsw
 import msgspec
+from tests.simulation.system.loop import running
 from tests.simulation.system.machines import Vfs, closed_with_its_process
 from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS
@@ -28,8 +30,10 @@ from raylite.actors.cold.object_store import OPENERS
 from raylite.actors.replica import near
 from raylite.actors.replica.near import NearCopy
 from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import Config
 from raylite.policies.query import Query
 
 Scenario = Callable[[System], Awaitable[Any]]
@@ -49,6 +53,11 @@ QUICKER = {
     "DRILL_SECONDS": 40.0,
 }
 """Bounds that would make a simulation long: they are these there."""
+SLOW_SHARE = 0.3
+"""The share of queries that exceed `SLOW_SECONDS`, in the seeds that have slow queries."""
+SHORT_HANDOFF_SECONDS = 0.0002
+"""About half of the simulated jobs take longer, so the event loop's wait for a thread often times out."""
+LONG_LEASE_SECONDS = 5.0
 
 
 class Played(msgspec.Struct):
@@ -100,7 +109,11 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     for name, value in QUICKER.items():
         setattr(limits, name, value)
     if seed % 4 == 0:
-        limits.LONG_READ_SECONDS, limits.QUICK_MS = -1.0, 0.0  # every read takes too long
+        _slow_down_queries(seed)
+    if seed % 3 == 0:
+        limits.HANDOFF_SECONDS = SHORT_HANDOFF_SECONDS
+    if seed % 5 == 2:
+        options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     near.this_boot = lambda: bytes(36)
     NearCopy.find = _found  # type: ignore[method-assign]
     NearCopy.read = _read_and_released  # type: ignore[assignment, method-assign]
@@ -142,6 +155,24 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     if log is not None:
         log.write_text("".join(loop.log or ()))
     return played
+
+
+def _slow_down_queries(seed: int) -> None:
+    """Make some queries on primaries and replicas slow. SQL otherwise takes no simulated time.
+
+    Slow queries leave the event loop, the express lane and group commits. With one general read connection, two
+    concurrent reads are enough to use the express lane.
+    """
+    limits.READ_CONNECTIONS = 1
+    chance, start = Random(f"slow queries {seed}"), Tracer.start
+
+    def start_slowly(self: Tracer, *args: Any, **kwargs: Any) -> None:
+        start(self, *args, **kwargs)
+        process = running.get()
+        if process and process.name.startswith(("primary:", "replica:")) and chance.random() < SLOW_SHARE:
+            machine.here.sleep(1.2 * limits.SLOW_SECONDS)
+
+    Tracer.start = start_slowly  # type: ignore[method-assign]
 
 
 _find, _read = NearCopy.find, NearCopy.read

@@ -34,6 +34,7 @@ from raylite.actors.replica.replica import Replica, ReplicaConfig
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
@@ -104,7 +105,14 @@ class System:
     """
 
     def __init__(
-        self, loop: Connected, seed: int, directory: Path, *, cold: bool = True, rest_seconds: float = 0.0
+        self,
+        loop: Connected,
+        seed: int,
+        directory: Path,
+        *,
+        cold: bool = True,
+        rest_seconds: float = 0.0,
+        config: Config = DEFAULT_CONFIG,
     ) -> None:
         self.loop, self.seed, self.directory = loop, seed, directory
         self.network = loop.network
@@ -120,6 +128,7 @@ class System:
             Regions(),
             cold=ADDRESS if cold else "",
             hibernate_seconds=rest_seconds,
+            config=config,
         )
         self.members = Members(())
         self.noted: list[str] = []

@@ -99,6 +99,17 @@ async def use_sessions(
         else:
             ledger.acknowledged.update(both)
 
+    async def read_primary() -> None:
+        """A read on the primary sees every write that was acknowledged before the read began."""
+        acknowledged = frozenset(ledger.acknowledged)
+        try:
+            found = await _rows(databases[0].prepare("SELECT n FROM t"), seconds)
+        except Error:
+            if calm:
+                raise
+        else:
+            ledger.check(found, "the primary", acknowledged)
+
     async def transact(session: AsyncSession, both: list[int]) -> None:
         """Reads, decides and writes."""
         takes_back = chance.random() < 0.2
@@ -139,7 +150,8 @@ async def use_sessions(
                 session = chance.choice(databases).with_session(session.bookmark)
             elif kind == "crowd":
                 crowd = [number, *islice(numbers, chance.randrange(1, 6))]
-                await asyncio.gather(*(write(databases[0].with_session(), [one]) for one in crowd))
+                writes = [write(databases[0].with_session(), [one]) for one in crowd]
+                await asyncio.gather(*writes, *(read_primary() for _ in crowd[:3]))
             else:
                 both = [number] if kind == "write" else [number, number + SECOND]
                 await (transact if kind == "transaction" else write)(session, both)
