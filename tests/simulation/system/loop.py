@@ -82,6 +82,11 @@ class Process:
     def __repr__(self) -> str:
         return self.name
 
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the calling code runs on this process's event loop, rather than on one of its threads."""
+        return getcurrent() is self._turns
+
     def run(self, handle: asyncio.Handle) -> None:
         """Runs this callback, or keeps it for later. A dead process's stay: no `finally` of it may run either."""
         of_thread = isinstance(vars_of(handle, "_callback"), GoOn)
@@ -102,7 +107,7 @@ class Process:
     @contextmanager
     def blocked(self, *, by_thread: bool) -> Generator[None]:
         """While its event loop waits, if that is who runs."""
-        if getcurrent() is not self._turns:
+        if not self.is_on_loop:
             yield
             return
         assert not by_thread, "an event loop must not wait for a thread"

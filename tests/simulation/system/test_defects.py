@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -12,9 +13,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from raylite.actors.sqlite.thread import DatabaseThread
-from tests.simulation.system import test_promises as promises
-from tests.simulation.system import test_transactions as transactions
+from tests.simulation.system import (
+    test_cold_storage,
+    test_followers,
+    test_hibernation,
+    test_reads,
+    test_storage,
+    test_transactions,
+    test_writes,
+)
 from tests.unit.actors.primary import test_file as primary_file
 from tests.unit.actors.primary.test_file import Copy
 
@@ -25,13 +32,19 @@ from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.machine import wall_us
 from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.checkpointer import Checkpointer
+from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.transactions import Transactions
+from raylite.actors.primary.write_request import WriteRequest
+from raylite.actors.primary.writer import Writer
 from raylite.actors.registry.followers import Enlistment, base_of
 from raylite.actors.registry.waking import Sleepers
 from raylite.actors.replica import copy as replica_copy
-from raylite.policies import limits
+from raylite.actors.sqlite.read_pool import ReadPool
+from raylite.policies import hints, limits
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.quorum import Members
@@ -95,10 +108,10 @@ def _refuses_own_work(patch: Patch) -> None:
     """A few places are free while clients that were refused wait to ask again."""
     propose = Primary._propose  # pyright: ignore[reportPrivateUsage]
 
-    async def refused(self: Primary, file: PrimaryFile, members: Members) -> None:
-        if self._thread.waiting >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
+    async def refused(self: Primary, writer: Writer, file: PrimaryFile, members: Members) -> None:
+        if len(writer._queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
             raise Overloaded("primary", limits.WAITING_QUERIES)
-        await propose(self, file, members)
+        await propose(self, writer, file, members)
 
     patch.setattr(Primary, "_propose", refused)
 
@@ -161,14 +174,20 @@ def _goes_on_after_a_lost_commit(patch: Patch) -> None:
 
 
 def _lets_others_in(patch: Patch) -> None:
-    def put(self: DatabaseThread, _holder: object, work: Any) -> None:
-        self._jobs.put(work)  # pyright: ignore[reportPrivateUsage]
+    submit = Writer.submit
 
-    patch.setattr(DatabaseThread, "_put", put)
+    def overtake(self: Writer, request: WriteRequest) -> None:
+        if self.holder is None:
+            submit(self, request)
+        else:
+            self._overtaking.push(request)  # pyright: ignore[reportPrivateUsage]
+            self._schedule()  # pyright: ignore[reportPrivateUsage]
+
+    patch.setattr(Writer, "submit", overtake)
 
 
 def _keeps_what_was_left(patch: Patch) -> None:
-    patch.setattr(Transactions, "_left", _nothing)
+    patch.setattr(Transactions, "_disconnected", _nothing)
 
 
 def _forgets_commits(patch: Patch) -> None:
@@ -182,6 +201,42 @@ def _forgets_commits(patch: Patch) -> None:
     patch.setattr(PrimaryFile, "_notes", noted)
 
 
+def _replicates_stuck_writes(patch: Patch) -> None:
+    patch.setattr(HandOver, "close", _nothing)
+
+
+def _does_not_cancel_lost_writes(patch: Patch) -> None:
+    def settle(self: PrimaryFile, _query: Any) -> Any:
+        return self.skip()
+
+    patch.setattr(PrimaryFile, "settle", settle)
+
+
+def _never_pauses_writes(patch: Patch) -> None:
+    def refusal(_: Checkpointer) -> None:
+        return None
+
+    patch.setattr(Checkpointer, "refusal", refusal)
+
+
+def _never_pauses_reads(patch: Patch) -> None:
+    patch.setattr(Dispatcher, "needs_wal_restart", _nothing)
+
+
+def _has_no_express_lane(patch: Patch) -> None:
+    create = ReadPool.__init__
+
+    def without_lane(self: ReadPool, *args: Any, **kwargs: Any) -> None:
+        create(self, *args, **kwargs)
+        self._express.clear()  # pyright: ignore[reportPrivateUsage]
+
+    patch.setattr(ReadPool, "__init__", without_lane)
+
+
+def _counts_on_the_loop(patch: Patch) -> None:
+    patch.setattr(hints, "_COUNT", re.compile(r"(?!)"))
+
+
 def _nothing(*_: Any) -> Any:
     return ()
 
@@ -190,32 +245,32 @@ DEFECTS: list[Defect] = [
     Defect(
         "a follower that is told late who the members are forgets what it holds",
         _founded_anew,
-        promises.test_a_follower_that_missed_the_founding_keeps_what_it_has_acknowledged,
+        test_followers.test_follower_that_missed_log_creation_keeps_acknowledged_writes,
     ),
     Defect(
         "a primary forgets the end of a change of members that it finds half done",
         _forgets_proposals,
-        promises.test_a_change_of_members_that_is_cut_between_its_two_entries_ends_and_others_can_follow,
+        test_followers.test_interrupted_membership_change_finishes_and_allows_the_next,
     ),
     Defect(
         "nobody looks after the followers of databases that are asleep",
         _leaves_sleepers,
-        promises.test_a_database_that_sleeps_survives_the_loss_of_three_disks_one_after_the_other,
+        test_hibernation.test_hibernating_database_survives_three_successive_disk_losses,
     ),
     Defect(
         "a damaged copy stays",
         _keeps_damaged_copies,
-        partial(promises.test_a_copy_that_is_damaged_is_made_anew, 4096),
+        partial(test_storage.test_corrupt_file_is_rebuilt, 4096),
     ),
     Defect(
         "a change of members is refused because clients wait",
         _refuses_own_work,
-        promises.test_a_change_of_members_is_not_refused_because_clients_wait,
+        test_followers.test_membership_change_succeeds_while_write_queue_is_full,
     ),
     Defect(
         "entries are dated by a clock that steps",
         _dates_by_its_clock,
-        promises.test_a_wall_clock_that_is_wrong_moves_no_entry_in_time,
+        test_cold_storage.test_wrong_primary_clock_does_not_change_timestamps,
     ),
     Defect(
         "a snapshot drops the locks that SQLite has on the primary's file",
@@ -225,40 +280,70 @@ DEFECTS: list[Defect] = [
     Defect(
         "a snapshot is held while cold storage is waited for",
         _holds_snapshots_for_long,
-        promises.test_while_a_state_is_compared_with_cold_storage_reads_and_writes_go_on,
+        test_cold_storage.test_queries_continue_during_verification,
     ),
     Defect(
         "a replica cannot start while cold storage refuses access",
         _needs_cold_storage,
-        promises.test_cold_storage_that_refuses_access_keeps_no_replica_from_starting,
+        test_cold_storage.test_replica_starts_while_cold_storage_denies_access,
     ),
     Defect(
         "a follower that hangs is waited for whenever a database wakes",
         _waits_for_all_followers,
-        promises.test_a_follower_that_hangs_holds_up_no_wake,
+        test_hibernation.test_hung_follower_does_not_delay_waking,
     ),
     Defect(
         "a primary goes on after a commit that it could not read back",
         _goes_on_after_a_lost_commit,
-        promises.test_a_commit_that_cannot_be_read_back_ends_the_process_and_the_next_one_goes_on,
+        test_storage.test_unreadable_commit_restarts_the_primary,
     ),
     Defect(
         "others write while a transaction is open",
         _lets_others_in,
-        transactions.test_while_one_is_open_reads_go_on_and_writes_wait_in_order_within_their_time,
+        test_transactions.test_open_transaction_allows_reads_and_queues_writes_in_order,
     ),
     Defect(
         "a transaction stays open though its caller has gone",
         _keeps_what_was_left,
-        transactions.test_others_go_on_at_once_when_the_caller_of_one_is_gone,
+        test_transactions.test_transaction_ends_when_its_client_dies,
     ),
     Defect(
         "nobody knows a transaction's COMMIT again",
         _forgets_commits,
         partial(
-            transactions.test_a_commit_that_meets_the_end_of_its_primary_takes_effect_once_or_never,
+            test_transactions.test_interrupted_commit_applies_at_most_once,
             dies=False,
         ),
+    ),
+    Defect(
+        "a statement that was reported as stuck is replicated",
+        _replicates_stuck_writes,
+        partial(test_writes.test_statement_reported_as_stuck_is_never_applied, 1),
+    ),
+    Defect(
+        "a write with an unknown outcome can apply after the next read",
+        _does_not_cancel_lost_writes,
+        partial(test_writes.test_read_reveals_whether_an_interrupted_write_applied, "session"),
+    ),
+    Defect(
+        "writes continue while the WAL is too large",
+        _never_pauses_writes,
+        partial(test_storage.test_wal_of_busy_database_is_bounded, stuck=True),
+    ),
+    Defect(
+        "slow reads keep a large WAL from restarting",
+        _never_pauses_reads,
+        test_reads.test_slow_read_waits_while_the_wal_is_large,
+    ),
+    Defect(
+        "slow reads block fast reads",
+        _has_no_express_lane,
+        test_reads.test_slow_reads_block_neither_fast_reads_nor_writes,
+    ),
+    Defect(
+        "a table is counted on the event loop",
+        _counts_on_the_loop,
+        test_reads.test_only_fast_reads_without_count_run_on_the_event_loop,
     ),
 ]
 

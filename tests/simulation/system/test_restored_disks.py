@@ -7,7 +7,7 @@ from contextlib import closing
 from copy import deepcopy
 
 import pytest
-from tests.simulation.system.test_promises import core_of, give_up, insert, insert_many, rows, used
+from tests.simulation.system.helpers import core_of, give_up, insert, insert_many, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.archive import Archive
@@ -226,7 +226,7 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
 def test_primary_without_a_lease_resolves_nothing():
     async def case(shop):
         shop.stop(shop.members[:3])
-        await asyncio.sleep(limits.LEASE_SECONDS)
+        await asyncio.sleep(shop.system.settings.config.lease_seconds)
         with pytest.raises(NotPrimary):
             await shop.driver.around.call(PRIMARY, "resolve_followers", (), seconds=60)
 

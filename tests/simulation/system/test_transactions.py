@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import Awaitable
 
 import pytest
+from tests.simulation.system.helpers import insert, rows, used
 from tests.simulation.system.system import Driver, System
-from tests.simulation.system.test_promises import insert, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
-from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Overloaded, TransactionLost
 from raylite.policies.system import primary_name
 from raylite.router.client.sessions import AsyncTransaction
@@ -26,7 +25,7 @@ async def took(work: Awaitable[object]) -> float:
     return machine.boottime() - began
 
 
-def test_one_that_loses_its_primary_took_no_effect_and_runs_again() -> None:
+def test_transaction_that_loses_its_primary_applies_nothing_and_is_retried() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         tries = list[int]()
@@ -50,8 +49,8 @@ def test_one_that_loses_its_primary_took_no_effect_and_runs_again() -> None:
 
 
 @pytest.mark.parametrize("dies", [True, False])
-def test_a_commit_that_meets_the_end_of_its_primary_takes_effect_once_or_never(dies: bool) -> None:
-    """Or the end of its connection, after which it is sent again; a little later each time."""
+def test_interrupted_commit_applies_at_most_once(dies: bool) -> None:
+    """The primary dies, or the connection breaks and the COMMIT is retried. Each round interrupts it later."""
 
     async def use(system: System, driver: Driver) -> None:
         database, came_to = await prepared(driver, "shop"), set[str]()
@@ -77,7 +76,7 @@ def test_a_commit_that_meets_the_end_of_its_primary_takes_effect_once_or_never(d
     used(use)
 
 
-def test_others_go_on_at_once_when_the_caller_of_one_is_gone() -> None:
+def test_transaction_ends_when_its_client_dies() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         other = system.driver("other", "weur")
@@ -101,12 +100,13 @@ def test_others_go_on_at_once_when_the_caller_of_one_is_gone() -> None:
     used(use)
 
 
-def test_one_that_is_idle_for_long_ends_and_its_caller_hears_why() -> None:
+def test_timed_out_transaction_reports_the_reason() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         tx = database.transaction()
         await tx.prepare(INSERT).bind(1).run()
-        assert limits.TRANSACTION_IDLE_SECONDS - 1 < await took(insert(database, 2)) < limits.QUERY_SECONDS
+        config = system.settings.config
+        assert config.transaction_idle_seconds - 1 < await took(insert(database, 2)) < config.query_seconds
         with pytest.raises(TransactionLost, match="was idle for 10 s"):
             await tx.commit()
         tx = database.transaction()
@@ -120,7 +120,7 @@ def test_one_that_is_idle_for_long_ends_and_its_caller_hears_why() -> None:
     used(use)
 
 
-def test_while_one_is_open_reads_go_on_and_writes_wait_in_order_within_their_time() -> None:
+def test_open_transaction_allows_reads_and_queues_writes_in_order() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)

@@ -1,0 +1,83 @@
+"""Helpers for scripted tests, which lead a simulated system into states that random seeds rarely reach."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
+
+from tests.simulation.system.room import Scenario, play
+from tests.simulation.system.system import Driver, System
+
+from raylite.actors.follower.follower import Follower
+from raylite.policies.quorum import Member, Members
+from raylite.policies.system import primary_name
+from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.statements import AsyncPast
+
+
+def played(scenario: Scenario, **options: Any) -> None:
+    """Run a scenario with seed 1, and fail with the exception that it raised."""
+    found = play(1, scenario, **options)
+    assert not found.error, "\n".join([*found.noted, found.error])
+
+
+def used(use: Callable[[System, Driver], Coroutine[Any, Any, None]], **options: Any) -> None:
+    """Run `use` as a client program of a new system, and fail with the exception that it raised."""
+
+    async def scenario(system: System) -> None:
+        driver = system.driver("client", "enam")
+        await driver.start(use(system, driver))
+
+    played(scenario, **options)
+
+
+async def rows(database: AsyncDatabase | AsyncPast) -> list[int]:
+    """Return the numbers in table t, sorted."""
+    return [int(str(row[0])) for row in await database.prepare("SELECT n FROM t ORDER BY n").raw()]
+
+
+async def insert(database: AsyncDatabase, number: int) -> None:
+    await database.prepare("INSERT INTO t VALUES (?)").bind(number).run()
+
+
+async def insert_many(database: AsyncDatabase, numbers: Iterable[int]) -> None:
+    for number in numbers:
+        await insert(database, number)
+
+
+async def uploaded(database: AsyncDatabase, numbers: Iterable[int]) -> None:
+    """Write each number and upload it in its own object."""
+    for number in numbers:
+        await insert(database, number)
+        await database.span()
+
+
+async def until(condition: Any, seconds: float = 60.0) -> None:
+    async with asyncio.timeout(seconds):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+def core_of(system: System, name: str = "shop") -> Any:
+    """Return the core of a database's primary, or None if there is none yet."""
+    actor = system.actors.get(primary_name(name))
+    relay = actor.service.relay if actor and actor.service else None
+    return relay.core if relay else None
+
+
+def elsewhere(system: System, name: str = "shop") -> list[Member]:
+    """Return the members of a database that are not on its primary's node."""
+    node = system.actors[primary_name(name)].node
+    members: Members = core_of(system, name).members
+    return [one for one in members.current if system.actors[one.follower].node is not node]
+
+
+def give_up(system: System, follower: str, database: str) -> None:
+    """Make a follower discard a database's log, as it does when the log is corrupt."""
+    service = system.actors[follower].service
+    assert isinstance(service, Follower)
+    logs = service._logs  # pyright: ignore[reportPrivateUsage]
+    assert logs
+    log = logs._logs[database]  # pyright: ignore[reportPrivateUsage]
+    logs._carry_out(log, log._give_up())  # pyright: ignore[reportPrivateUsage]

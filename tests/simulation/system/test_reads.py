@@ -1,0 +1,178 @@
+"""The read pool: reads on the event loop, slow reads and the express lane."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from tests.simulation.system.helpers import (
+    core_of,
+    insert,
+    insert_many,
+    played,
+    rows,
+    until,
+    used,
+)
+from tests.simulation.system.loop import running
+from tests.simulation.system.system import Driver, System
+from tests.simulation.system.workload import prepared
+
+from raylite.actors import machine
+from raylite.actors.sqlite.trace import Tracer
+from raylite.policies import limits
+from raylite.policies.query import Statement
+from raylite.policies.system import primary_name
+
+SLOW_SQL = "SELECT max(n) FROM t"
+
+
+def delay_reads(sql: str, seconds: float) -> list[float]:
+    """Make every run of `sql` take `seconds`. Return a list that collects the start time of each run."""
+    repeat, starts = Tracer.repeat, list[float]()
+
+    def slow(self: Tracer, cursor: Any, statement: Statement) -> bool:
+        if statement.sql == sql:
+            starts.append(machine.boottime())
+            machine.here.sleep(seconds)
+        return repeat(self, cursor, statement)
+
+    Tracer.repeat = slow  # type: ignore[method-assign]
+    return starts
+
+
+def test_read_that_blocks_the_event_loop_is_answered_by_the_next_primary() -> None:
+    """The SQL was fast before, so it runs on the loop, and the primary sends no heartbeats until it ends."""
+
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        for _ in range(3):
+            await rows(database)
+        finish, epoch = Tracer.finish, core_of(system).epoch
+
+        def late(self: Tracer) -> None:
+            if self.on_loop:
+                Tracer.finish = finish  # type: ignore[method-assign]
+                machine.here.sleep(60)
+            finish(self)
+
+        Tracer.finish = late  # type: ignore[method-assign]
+        began = system.loop.now
+        assert await rows(database) == [0]
+        assert Tracer.finish is finish, "the read ran on the loop"
+        assert system.loop.now - began < 20
+        assert core_of(system).epoch > epoch
+        await insert(database, 1)
+        await asyncio.sleep(60)
+        assert await rows(database) == [0, 1]
+
+    used(use)
+
+
+def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
+    """SQLite counts a table in one step that cannot be interrupted, and the table may have grown."""
+
+    async def use(system: System, driver: Driver) -> None:
+        database, finish, on_loop = await prepared(driver, "shop"), Tracer.finish, list[bool]()
+
+        def watched(self: Tracer) -> None:
+            process = running.get()
+            if process and process.name == primary_name("shop"):
+                on_loop.append(process.is_on_loop)
+            finish(self)
+
+        Tracer.finish = watched  # type: ignore[method-assign]
+        for sql, expected in (
+            ("SELECT n FROM t", True),
+            ("SELECT count(*) FROM t", False),
+            ("INSERT INTO t VALUES (1)", False),
+        ):
+            on_loop.clear()
+            for _ in range(3):
+                await database.prepare(sql).all()
+                await asyncio.sleep(1)
+            assert (on_loop[0], on_loop[-1]) == (False, expected), sql
+
+    used(use)
+
+
+def test_slow_reads_block_neither_fast_reads_nor_writes() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        starts = delay_reads(SLOW_SQL, 5.0)
+        slow = asyncio.gather(*(database.prepare(SLOW_SQL).raw() for _ in range(limits.READ_CONNECTIONS)))
+        await until(lambda: len(starts) == limits.READ_CONNECTIONS, 1.0)
+        async with asyncio.timeout(0.5):
+            await insert(database, 1)
+            assert await rows(database) == [0, 1]
+        await slow
+
+    used(use)
+
+
+def test_read_connection_reports_the_last_row_id_of_the_writer() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        last = await database.prepare("SELECT last_insert_rowid() AS id FROM t").all()
+        assert (last.results, last.meta.last_row_id) == ([{"id": 1}], 1)
+
+    used(use)
+
+
+def test_slow_read_waits_while_the_wal_is_large() -> None:
+    """SQLite restarts a WAL only while no read is running. Fast reads continue in the express lane."""
+
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_SECONDS)
+        pause_bytes, limits.WAL_PAUSE_BYTES = limits.WAL_PAUSE_BYTES, 0
+        slow = asyncio.create_task(database.prepare(SLOW_SQL).raw())
+        await asyncio.sleep(system.settings.config.query_seconds / 4)
+        assert (len(starts), slow.done()) == (1, False)
+        async with asyncio.timeout(0.5):
+            assert await rows(database) == [0]
+        limits.WAL_PAUSE_BYTES = pause_bytes
+        async with asyncio.timeout(0.5):
+            assert await slow == [[0]]
+        assert len(starts) == 2
+
+    used(use)
+
+
+def test_slow_read_in_a_batch_that_writes_is_applied_once() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_SECONDS)
+        for _ in range(3):
+            await database.batch([database.prepare(SLOW_SQL), database.prepare("INSERT INTO t VALUES (1)")])
+        assert len(starts) == 3
+        assert await rows(database) == [1, 1, 1]
+
+    used(use)
+
+
+def test_reads_up_to_the_queue_limit_succeed_beside_writes() -> None:
+    """The reads wait for slow threads and then for a quorum."""
+
+    async def scenario(system: System) -> None:
+        limits.WAITING_QUERIES = 2 * 14  # reads may fill half of it
+        driver = system.driver("client", "enam")
+
+        async def use() -> None:
+            database = await prepared(driver, "shop")
+            system.actors[primary_name("shop")].node.slow = 0.2
+
+            async def read() -> None:
+                for _ in range(60):
+                    await rows(database)
+
+            await asyncio.gather(insert_many(database, range(30)), *(read() for _ in range(14)))
+            assert not system.crashes
+
+        await driver.start(use())
+
+    played(scenario)

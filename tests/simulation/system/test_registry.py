@@ -1,0 +1,202 @@
+"""Restarts of the registry, and deleting databases."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+import pytest
+from tests.simulation.system.helpers import (
+    core_of,
+    insert,
+    insert_many,
+    played,
+    rows,
+    until,
+    used,
+)
+from tests.simulation.system.system import Driver, System
+from tests.simulation.system.workload import prepared
+
+from raylite.actors import machine
+from raylite.actors.registry.catalogue import Catalogue
+from raylite.actors.registry.followers import Enlistment
+from raylite.actors.registry.registry import Registry
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import (
+    DatabaseNotFound,
+    NoQuorum,
+    OutcomeUnknown,
+    Unreachable,
+)
+from raylite.policies.system import REGISTRY, primary_name
+
+
+def test_registry_survives_losing_its_quorum_at_startup() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        prepare, tried = Catalogue.prepare, list[int]()
+
+        async def without_quorum(self: Catalogue) -> None:
+            tried.append(1)
+            if len(tried) < 3:
+                raise NoQuorum("_registry", 2, 3)
+            await prepare(self)
+
+        Catalogue.prepare = without_quorum  # type: ignore[method-assign]
+        system.kill(REGISTRY)
+        await until(lambda: len(tried) == 3)
+        await prepared(driver, "other")
+        await insert(database, 1)
+        assert not system.crashes
+
+    used(use)
+
+
+def test_hung_followers_of_one_database_do_not_block_others() -> None:
+    """The registry must not hold its lock while it waits for a database's followers."""
+
+    async def use(system: System, driver: Driver) -> None:
+        await prepared(driver, "shop")
+        found = Enlistment.found
+
+        async def hangs(self: Enlistment, entry: DatabaseEntry) -> None:
+            await asyncio.sleep(1000 * (entry.name == "shop"))
+            await found(self, entry)
+
+        Enlistment.found = hangs  # type: ignore[method-assign]
+        system.kill(REGISTRY)
+        await system.actors[REGISTRY].up.wait()
+        async with asyncio.timeout(30):
+            await insert(await prepared(driver, "other"), 1)
+
+    used(use)
+
+
+def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        async def delete() -> None:
+            with contextlib.suppress(DatabaseNotFound):
+                await driver.around.call(REGISTRY, "delete", "shop", seconds=60.0)
+
+        await insert(await prepared(driver, "shop"), 1)
+        system.bucket.error = Unreachable("the bucket", "it is away")  # so that its last upload takes long
+        first = asyncio.create_task(delete())
+        await asyncio.sleep(15)
+        second = asyncio.create_task(delete())
+        await first
+        following = await prepared(driver, "shop")
+        for number in range(30):
+            async with asyncio.timeout(5):
+                await insert(following, number)
+            await asyncio.sleep(0.5)
+        await second
+
+    used(use)
+
+
+def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        await system.actors[REGISTRY].up.wait()
+        node, call = system.actors[REGISTRY].node, partial(driver.around.call, REGISTRY, seconds=90.0)
+        for number, days in enumerate((40, -40)):
+            database = await prepared(driver, "shop")
+            await insert(database, number)
+            node.wall_us = days * 86_400_000_000
+            await call("delete", "shop")
+            node.wall_us = 0
+            await asyncio.sleep(60)
+        await system.actors[REGISTRY].service._cold_removal.look()
+        await call("undelete", "shop")
+        assert await rows(await driver.connect("shop")) == [1]
+
+    used(use)
+
+
+@pytest.mark.parametrize("rest_seconds", [0.0, 5.0])
+def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
+    rest_seconds: float,
+) -> None:
+    """The primary restarts and accepts writes while the deletion waits for the registry."""
+
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        databases, call = system.actors[REGISTRY].service._databases, partial(driver.around.call, REGISTRY)
+        settled = asyncio.Event()
+        system.actors[primary_name("shop")].service._await_end = settled.set
+        delete = partial(call, "delete", "shop", seconds=180.0)
+        deleting = None if rest_seconds else asyncio.create_task(delete())
+        await settled.wait()
+        async with databases._one_change:
+            system.kill(primary_name("shop"))  # as it would do by itself
+            await asyncio.sleep(limits.SETTLED_SECONDS + 2)
+            await insert_many(database, range(20))
+        await asyncio.sleep(1)
+        await (deleting or delete())
+        await call("undelete", "shop", seconds=90.0)
+        assert await rows(await driver.connect("shop")) == [*range(20)]
+
+    used(use, rest_seconds=rest_seconds)
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
+    """The catalogue's response is lost, or the registry dies right after the deletion commits."""
+
+    async def scenario(system: System) -> None:
+        await system.actors[REGISTRY].up.wait()
+        registry = system.actors[REGISTRY].service
+        assert isinstance(registry, Registry)
+        await registry.ready()
+        delete = registry._catalogue.delete  # pyright: ignore[reportPrivateUsage]
+
+        async def unheard(*arguments: Any) -> None:
+            await delete(*arguments)
+            if dies:
+                system.kill(REGISTRY)
+            raise OutcomeUnknown("the catalogue", "its answer was lost")
+
+        registry._catalogue.delete = unheard  # type: ignore[assignment,method-assign]  # pyright: ignore[reportPrivateUsage]
+        driver = system.driver("client", "enam")
+
+        async def use() -> None:
+            await insert(await prepared(driver, "shop"), 1)
+            old = core_of(system).database
+            with pytest.raises(Unreachable if dies else OutcomeUnknown):
+                await driver.around.call(REGISTRY, "delete", "shop")
+            async with asyncio.timeout(30):
+                assert await rows(await prepared(driver, "shop")) == []
+
+            async with asyncio.timeout(30):
+                while any(
+                    actor.service.config.database_id == old
+                    for name, actor in system.actors.items()
+                    if name.startswith(("primary:", "replica:")) and actor.service
+                ):
+                    await asyncio.sleep(0.1)
+
+        await driver.start(use())
+
+    played(scenario)
+
+
+def test_handle_of_deleted_database_cannot_restore_its_successor() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        former = await prepared(driver, "shop")
+        await driver.around.call(REGISTRY, "delete", "shop")
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        await asyncio.sleep(5)
+        between = datetime.fromtimestamp(machine.wall(), UTC)
+        await asyncio.sleep(5)
+        await insert(database, 1)
+        for change in (former.restore(between), former.fork("copy"), former.span(), former.verify()):
+            with pytest.raises(DatabaseNotFound):
+                await change
+        assert await rows(database) == [0, 1]
+
+    used(use)
