@@ -323,7 +323,7 @@ DEFECTS: list[Defect] = [
     Defect(
         "a write with an unknown outcome can apply after the next read",
         _does_not_cancel_lost_writes,
-        partial(test_writes.test_read_reveals_whether_an_interrupted_write_applied, "session"),
+        test_writes.test_late_write_is_rejected_after_a_read_that_did_not_see_it,
     ),
     Defect(
         "writes continue while the WAL is too large",

@@ -21,8 +21,9 @@ from tests.simulation.system.workload import prepared
 from raylite.actors import machine
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
+from raylite.policies.errors import Error
 from raylite.policies.query import Statement
-from raylite.policies.system import primary_name
+from raylite.policies.system import REGISTRY, primary_name
 
 SLOW_SQL = "SELECT max(n) FROM t"
 
@@ -108,6 +109,21 @@ def test_slow_reads_block_neither_fast_reads_nor_writes() -> None:
             await insert(database, 1)
             assert await rows(database) == [0, 1]
         await slow
+
+    used(use)
+
+
+def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await prepared(driver, "shop")
+        await insert(database, 0)
+        delay_reads(SLOW_SQL, 1.0)
+        system.bucket.seconds = 5.0  # the running reads end during the last upload
+        reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.READ_CONNECTIONS)]
+        outcomes = asyncio.gather(*reads, return_exceptions=True)
+        await driver.around.call(REGISTRY, "delete", "shop", seconds=90.0)
+        assert any(isinstance(one, Error) for one in await outcomes)
+        assert not system.crashes
 
     used(use)
 

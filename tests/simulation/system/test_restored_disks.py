@@ -7,7 +7,7 @@ from contextlib import closing
 from copy import deepcopy
 
 import pytest
-from tests.simulation.system.helpers import core_of, give_up, insert, insert_many, rows, used
+from tests.simulation.system.helpers import core_of, give_up, insert, insert_many, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.archive import Archive
@@ -283,6 +283,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))
+            await until(lambda: shop.system.actors[PRIMARY].service.archiving._uploader)
             shop.system.actors[PRIMARY].service.archiving._uploader.gap.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "is not in this database's history" in await shop.problems()

@@ -21,6 +21,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
+from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.wal_reader import Commit, WalReader
@@ -36,7 +37,7 @@ from raylite.policies.errors import (
     StorageFull,
 )
 from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.system import primary_name, replica_name
+from raylite.policies.system import primary_name
 
 
 def delay_next_write(seconds: float) -> None:
@@ -247,12 +248,11 @@ def test_read_reveals_whether_an_interrupted_write_applied(way: str) -> None:
             session = database.with_session()
             assert (await session.prepare("SELECT count(*) AS n FROM t").first()) == {"n": 0}
             write: Callable[..., Awaitable[object]] = session.prepare("INSERT INTO t VALUES (7)").run
-            asked = replica_name("shop", "weur")
             if way == "transaction":
                 transaction = session.transaction()
                 await transaction.prepare("INSERT INTO t VALUES (7)").run()
-                write, asked = transaction.commit, primary_name("shop")
-            system.network.deaf.add(system.actors[asked].node.name)
+                write = transaction.commit
+            system.network.deaf.add(system.actors[primary_name("shop")].node.name)
             with pytest.raises(OutcomeUnknown):
                 await write(timeout=1.0)
             asyncio.get_running_loop().call_later(0.3, system.network.heal)
@@ -264,6 +264,36 @@ def test_read_reveals_whether_an_interrupted_write_applied(way: str) -> None:
         await driver.start(use())
 
     played(scenario)
+
+
+def test_late_write_is_rejected_after_a_read_that_did_not_see_it() -> None:
+    """The write reaches the primary after the session's next query, as it can on another connection."""
+
+    async def use(system: System, driver: Driver) -> None:
+        database, submit = await prepared(driver, "shop"), Dispatcher.submit
+        session, arrived = database.with_session(), asyncio.Event()
+
+        async def arrive_late(self: Dispatcher, query: Query) -> Any:
+            await asyncio.sleep(5)
+            response = submit(self, query)
+            arrived.set()
+            return await response
+
+        def delayed(self: Dispatcher, query: Query, *args: Any, **kwargs: Any) -> Any:
+            if query.statements[0].sql.startswith("INSERT INTO t "):
+                return asyncio.ensure_future(arrive_late(self, query))
+            return submit(self, query, *args, **kwargs)
+
+        Dispatcher.submit = delayed  # type: ignore[method-assign]
+        with pytest.raises(OutcomeUnknown):
+            await session.prepare("INSERT INTO t VALUES (7)").run(timeout=1.0)
+        assert await session.prepare("SELECT n FROM t").raw() == []
+        assert not arrived.is_set()
+        await asyncio.sleep(10)
+        assert arrived.is_set()
+        assert await rows(database) == []
+
+    used(use)
 
 
 def test_unknown_write_does_not_block_reads_while_followers_are_full() -> None:
