@@ -37,8 +37,8 @@ from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import BUILT_IN, Regions
 from raylite.policies.routing import Nearest
 from raylite.policies.system import Node, Site
-from raylite.router.client.caller import candidates
-from raylite.router.query.errand import Route
+from raylite.router.client.route_cache import candidates
+from raylite.router.query.ports import Route
 
 T = TypeVar("T")
 REGIONS: Final = (*BUILT_IN, "one", "another", "third")
