@@ -11,7 +11,7 @@ from typing import Final
 
 from raylite.actors import tracing
 from raylite.actors.machine import boottime
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.codec import to_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

@@ -11,9 +11,9 @@ from typing import Any, Protocol
 from raylite.actors import log
 from raylite.actors.machine import boottime
 from raylite.actors.metrics import Metric, measured
-from raylite.actors.registry_client import Registrar as Registrar  # noqa: PLC0414
+from raylite.actors.registry_client import Registrar
 from raylite.actors.responses import Responder
-from raylite.actors.sqlite.trace import cancel
+from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.stream.codec import (
     Payload,
     decode_payload,

@@ -229,7 +229,7 @@ class Exports:
         await self._transfers.stop()
 
     async def _open(self, request: OpenExport) -> Opened:
-        stop = Stop(min(request.seconds, limits.LONGEST_QUERY_SECONDS))
+        stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
         self._transfers.reserve()
         try:
             taken = await self._take(request)

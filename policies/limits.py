@@ -21,18 +21,12 @@ BATCH_STATEMENTS = 10_000
 """Maximum number of statements in a batch."""
 MANY_ROWS = 100_000
 """Maximum number of parameter rows in one `run_many` call."""
-RESULT_ROWS = 1_000_000
-"""Maximum number of rows that one query or batch returns."""
 RESULT_BYTES = 256 << 20
-"""Maximum size of the rows that one query or batch returns."""
-STATEMENT_SECONDS = 30.0
-"""Maximum run time of one statement, whatever timeout the caller sets."""
+"""The largest value of the `result_bytes` setting. A frame must hold a result of this size."""
 STUCK_SECONDS = 5.0
 """Time that a timed-out statement has to stop. If it keeps running, raylite restarts the actor."""
 LAST_WORDS_SECONDS = 0.1
 """Time to send errors to the callers of a stuck statement before the process exits."""
-SQLITE_HEAP_BYTES = 512 << 20
-"""Maximum memory that SQLite may allocate in one process."""
 DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
 BUSY_SECONDS = 1.0
@@ -56,7 +50,7 @@ WINDOW_BYTES = 32 << 20
 UNCONFIRMED_ENTRIES = 4096
 READ_BYTES = 4 << 20
 LEASE_SECONDS = 2.0
-"""Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
+"""The shortest lease that an operator can set. Heartbeats and failure detection are sized for it."""
 LEASE_DRIFT_SECONDS = 0.2
 HEARTBEAT_SECONDS = 0.3
 TICK_SECONDS = 0.1
@@ -68,7 +62,6 @@ PEER_SILENCE_SECONDS = 1.5
 LOG_READ_SECONDS = 2.0
 """A follower that has not answered within this time what its log holds is passed over for another one."""
 RETRY_SECONDS = 0.3
-PROMISE_SECONDS = 2 * LEASE_SECONDS
 RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 RESTART_GRACE_SECONDS = 1.0
@@ -84,10 +77,6 @@ REMEMBERED_EPOCHS = 1000
 """Reigns of which a log tells where they began, to judge older ones."""
 
 # Queries
-QUERY_SECONDS = 30.0
-"""Default timeout of a query, including waits and retries."""
-LONGEST_QUERY_SECONDS = 3600.0
-"""Maximum timeout that a caller may set."""
 ANSWER_GRACE_SECONDS = 0.5
 """Whoever should have answered by a deadline is given up this much later, so that its own error comes first."""
 THREAD_GRACE_SECONDS = 5.0
@@ -105,10 +94,6 @@ REMEMBERED_KEY_BYTES = 8 << 20
 """Maximum total size of the results that are stored with those idempotency keys."""
 OUTCOME_BYTES = 16 << 10
 """Maximum size of a write's returned rows that a retry can resend. Larger rows raise `OutcomeNotKept`."""
-TRANSACTION_SECONDS = 60.0
-"""Maximum duration of an interactive transaction. Other writes wait while one is open."""
-TRANSACTION_IDLE_SECONDS = 10.0
-"""Time without a statement after which an interactive transaction is rolled back."""
 READ_ATTEMPTS = 2
 """Copies that have a read which they do not answer: one that hangs them must not be handed to all."""
 GATHERING_SECONDS = 0.008
@@ -153,6 +138,8 @@ TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""
 TRANSFER_BYTES = 64 << 30
 """Maximum size of an imported file."""
+TRANSFER_SECONDS = 3600.0
+"""Maximum time to apply an import or a restore, or to copy a database for an export."""
 TRANSFER_PART_BYTES = 1 << 20
 TRANSFER_PARTS = 4
 """Parts that a driver asks for, or sends, before it has the answer to the first of them."""
@@ -409,8 +396,6 @@ SETTLED_SECONDS = 30.0
 """One that has given its reign up for that, and is not ended, starts anew."""
 
 # Supervision
-REPLACE_SECONDS = 3 * LEASE_SECONDS
-"""A primary that was just replaced is given this long before it is looked at again."""
 REPORTED_DATABASES = 1000
 """Databases that one report of a follower names."""
 DELETED_SECONDS = 30.0
@@ -442,7 +427,7 @@ assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
 assert PIECE_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= WINDOW_BYTES
 assert READ_BYTES >= PIECE_BYTES
-assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS < QUERY_SECONDS
+assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
 assert UNCONFIRMED_ENTRIES < CONNECTION_REQUESTS
 assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= OUTGOING_BYTES

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
-from importlib import import_module
+from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-
-from raylite.policies import limits
-from raylite.policies.fingerprints import fingerprint
-from raylite.policies.lru import SqlCache
 
 if TYPE_CHECKING:
     Value = None | int | float | str | bytes
@@ -160,93 +155,3 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 NEEDS_WRITER: Final = Failure("NeedsWriter", ())
 """The response to a query with `expect_read` that can write. Nothing was applied. The client resends it as a write."""
-
-
-Known = TypeVar("Known")
-
-
-class Texts(SqlCache[Known]):
-    """The former name of `SqlCache`."""
-
-    def note(self, text: str, known: Known) -> None:
-        """See `SqlCache.put`."""
-        self.put(text, known)
-
-
-form = fingerprint
-
-if TYPE_CHECKING:
-    from raylite.policies.validation import check as check  # noqa: PLC0414
-    from raylite.policies.validation import is_small as is_small  # noqa: PLC0414
-else:
-
-    def __getattr__(name: str) -> object:
-        """Resolve the names that moved to `validation`, which imports this module."""
-        if name not in ("check", "is_small"):
-            raise AttributeError(name)
-        return getattr(import_module("raylite.policies.validation"), name)
-
-
-_WRITE: Final = (Mode.SCRIPT, Mode.MANY, Mode.COMMIT)
-"""What these run is for the primary."""
-
-
-class Does(enum.Enum):
-    """What a text did when it ran last. GLANCES: it only read, and took SQLite little time."""
-
-    READS = enum.auto()
-    GLANCES = enum.auto()
-    WRITES = enum.auto()
-
-
-_READ: Final = (Does.READS, Does.GLANCES)
-
-
-class Learned:
-    """Which texts read and which write, as answers for one database have said; others are not known.
-
-    Only SQLite decides: a text is a read after an answer said that nothing in its query was a write, and a write
-    after it was alone in one that was, or changed the database. So is another text of the same `form`.
-    newest: text of the newest bookmark seen, or "".
-    """
-
-    def __init__(self, bound: int = limits.REMEMBERED_TEXTS) -> None:
-        self.newest = ""
-        self._texts: Texts[Does] = Texts(bound)
-
-    def reads(self, query: Query) -> bool:
-        """Whether it is certain that no statement of the query writes."""
-        if query.mode in _WRITE:
-            return False
-        does = self._texts.get
-        return all((does(one.sql) or does(form(one.sql))) in _READ for one in query.statements)
-
-    def writes(self, query: Query) -> bool:
-        """Whether a statement of the query is known to write."""
-        if query.mode in _WRITE:
-            return True
-        does = self._texts.get
-        return any((does(one.sql) or does(form(one.sql))) is Does.WRITES for one in query.statements)
-
-    def is_quick(self, statements: Sequence[Statement]) -> bool:
-        """Whether all of these only read, and took SQLite little time when they ran last."""
-        does = self._texts.get
-        return all((does(one.sql) or does(form(one.sql))) is Does.GLANCES for one in statements)
-
-    def learn(self, query: Query, answer: Answer) -> None:
-        """Takes in what an answer says about its query's texts.
-
-        In a batch that wrote only the changes tell which did; of a statement that changed nothing it is not known.
-        """
-        if query.mode in (Mode.SCRIPT, Mode.COMMIT, Mode.ROLLBACK):
-            return
-        for one, rows in zip(query.statements, answer.results, strict=True):
-            if not answer.wrote:
-                does = Does.GLANCES if rows.meta.duration_ms < limits.QUICK_READ_MS else Does.READS
-            elif rows.meta.changed_db or len(query.statements) == 1:
-                does = Does.WRITES
-            else:
-                continue
-            if one.sql not in self._texts:
-                self._texts.note(form(one.sql), does)
-            self._texts.note(one.sql, does)

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raylite.actors.follower.segment import LOCK, OWNER, Owner
+from raylite.actors.follower.ownership import LOCK, OWNER, Owner
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.policies import limits

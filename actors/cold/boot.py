@@ -8,7 +8,7 @@ from raylite.actors.cold.chain import Chain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.history import Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.machine import boottime
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation, Replay

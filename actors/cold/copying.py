@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -11,9 +10,9 @@ import msgspec
 
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import ahead, restore
 from raylite.actors.cold.store import Object, Store
-from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import Corrupt
 
@@ -74,8 +73,7 @@ def prove(store: Store, database_id: str, folder: Path) -> Proven:
             return Proven(database_id, problems=("no snapshot of this database was found",))
         held.check_whole()
         restore(archive, held.newest.bookmark, RealFiles(), path)
-        with closing(Engine.past(path)) as engine:
-            problems = engine.integrity_check()
+        problems = check_integrity(path)
         size = path.stat().st_size
     except Corrupt as error:
         return Proven(database_id, problems=(error.summary,))

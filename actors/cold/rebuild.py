@@ -18,9 +18,9 @@ from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store, fetch_small
+from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.history import History
-from raylite.actors.core.log import Base
-from raylite.actors.core.piece import EntryWriter, Made
+from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import RECOVERY_EPOCHS

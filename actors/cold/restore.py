@@ -21,8 +21,8 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import Running
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_chunk
-from raylite.actors.core.history import Keys
-from raylite.actors.core.log import note_epoch
+from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.log_index import note_epoch
 from raylite.actors.core.piece import Piece, decode_header, decode_pages, describe, notes_of, runs
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE

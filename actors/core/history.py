@@ -99,9 +99,3 @@ class History:
         """Return the entry's epoch, or None if the table does not reach it, as in a copy that just started."""
         index = bisect_right(self._epochs, sequence, key=lambda entry: entry[1])
         return self._epochs[index - 1][0] if index else None
-
-
-# Re-exports for importers that have not moved yet.
-from raylite.actors.core.idempotency import KEY_BYTES as KEY_BYTES  # noqa: E402, PLC0414
-from raylite.actors.core.idempotency import Keys as Keys  # noqa: E402, PLC0414
-from raylite.actors.core.idempotency import encode_notes as encode_notes  # noqa: E402, PLC0414

@@ -16,8 +16,7 @@ from raylite.actors.core.log_effects import (
     StoreFounded,
     StorePiece,
 )
-from raylite.actors.core.log_index import Base as Base  # noqa: PLC0414
-from raylite.actors.core.log_index import LogIndex
+from raylite.actors.core.log_index import Base, LogIndex
 from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
@@ -209,10 +208,3 @@ class HeldLog:
                 break
             end += 1
         return slice(start, end)
-
-
-# Re-exports for importers that have not moved yet.
-from raylite.actors.core.log_effects import StoreDropped as StoreDropped  # noqa: E402, PLC0414
-from raylite.actors.core.log_effects import StoreGaveUp as StoreGaveUp  # noqa: E402, PLC0414
-from raylite.actors.core.log_effects import StorePromise as StorePromise  # noqa: E402, PLC0414
-from raylite.actors.core.log_index import note_epoch as note_epoch  # noqa: E402, PLC0414

@@ -13,7 +13,6 @@ import enum
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -246,18 +245,3 @@ def decode_members(extra: bytes) -> Members:
             "list of followers",
             f"the list cannot be decoded: {error}",
         ) from error
-
-
-# Re-exports for importers that have not moved yet. They are lazy because `entry_writer` imports this module.
-if TYPE_CHECKING:
-    from raylite.actors.core.entry_writer import EntryWriter as EntryWriter  # noqa: PLC0414
-    from raylite.actors.core.entry_writer import Made as Made  # noqa: PLC0414
-    from raylite.actors.core.entry_writer import Span as Span  # noqa: PLC0414
-else:
-
-    def __getattr__(name):
-        if name not in ("Span", "Made", "EntryWriter"):
-            raise AttributeError(name)
-        from raylite.actors.core import entry_writer  # noqa: PLC0415
-
-        return getattr(entry_writer, name)

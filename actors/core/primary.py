@@ -20,8 +20,7 @@ import msgspec
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
-from raylite.actors.core.gate import Queries
-from raylite.actors.core.gate import Respond as Respond  # noqa: PLC0414
+from raylite.actors.core.gate import Queries, Respond
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
 from raylite.actors.core.piece import Piece
@@ -277,7 +276,3 @@ class PrimaryCore:
     def _end(self) -> Sequence[Effect]:
         self.phase = Phase.OVER
         return self.queries.end() if self.queries else []
-
-
-# Re-exports for importers that have not moved yet.
-from raylite.actors.core.gate import Waiting as Waiting  # noqa: E402, PLC0414

@@ -192,22 +192,3 @@ def _zero(files: Files, descriptor: int, end: int) -> None:
     ahead = min(JOURNAL_ZERO_BYTES, files.size(descriptor) - end)
     if ahead > 0:
         files.pwrite(descriptor, bytes(ahead), end)
-
-
-# Re-exports for importers that have not moved yet.
-from raylite.actors.follower.ownership import LOCK as LOCK  # noqa: E402, PLC0414
-from raylite.actors.follower.ownership import OWNER as OWNER  # noqa: E402, PLC0414
-from raylite.actors.follower.ownership import Owner as Owner  # noqa: E402, PLC0414
-from raylite.actors.follower.ownership import claim as claim  # noqa: E402, PLC0414
-from raylite.actors.follower.records import HEAD_BYTES as HEAD_BYTES  # noqa: E402, PLC0414
-from raylite.actors.follower.records import MAGIC as MAGIC  # noqa: E402, PLC0414
-from raylite.actors.follower.records import PLACE_BYTES as PLACE_BYTES  # noqa: E402, PLC0414
-from raylite.actors.follower.records import VERSION as VERSION  # noqa: E402, PLC0414
-from raylite.actors.follower.records import Change as Change  # noqa: E402, PLC0414
-from raylite.actors.follower.records import Kind as Kind  # noqa: E402, PLC0414
-from raylite.actors.follower.records import Record as Record  # noqa: E402, PLC0414
-from raylite.actors.follower.records import StoreJoined as StoreJoined  # noqa: E402, PLC0414
-from raylite.actors.follower.records import decode_change as decode_change  # noqa: E402, PLC0414
-from raylite.actors.follower.records import decode_head as decode_head  # noqa: E402, PLC0414
-from raylite.actors.follower.records import decode_place as decode_place  # noqa: E402, PLC0414
-from raylite.actors.follower.records import take_apart as take_apart  # noqa: E402, PLC0414

@@ -32,7 +32,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.executor import DaemonExecutor
 from raylite.actors.machine import boottime, token_hex, wall, wall_us
 from raylite.actors.primary.relay import Relay
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE

@@ -9,7 +9,8 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.core.primary import Waiting
+from raylite.actors.core.gate import Waiting
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.checkpointer import Checkpointer
@@ -20,12 +21,11 @@ from raylite.actors.primary.transactions import Transactions
 from raylite.actors.primary.write_request import FileJob, WriteRequest
 from raylite.actors.primary.writer import Writer
 from raylite.actors.service import Service
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Counters, ReadPool
 from raylite.actors.sqlite.request import Request, RequestState, Transition
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.connection import Connection, Later
-from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Cancelled, Corrupt, Error, NoReply, TransactionLost, Unreachable
@@ -42,7 +42,7 @@ class Dispatcher:
         file: PrimaryFile,
         workers: Workers,
         hand_over: HandOver,
-        idleness: Idleness,
+        idleness: IdleTimer,
         archiving: Archiving | None,
         damaged: Callable[[Exception], None],
     ) -> None:
@@ -101,7 +101,8 @@ class Dispatcher:
         """Run a job on the writer. Return its result and its bookmark, once all that it saw has a quorum."""
         self._admit(bookmark)
         request = WriteRequest(Query("", Mode.MANY, (), bookmark, seconds), boottime(), seconds, job)
-        result = self._jobs[request] = self._loop.create_future()
+        result: asyncio.Future[tuple[Ran, Bookmark]] = self._loop.create_future()
+        self._jobs[request] = result
         self.writer.submit(request)
         try:
             return await result

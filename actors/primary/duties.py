@@ -10,7 +10,8 @@ from raylite.actors.machine import wall
 from raylite.actors.primary.drill import Drill
 from raylite.actors.primary.members import Rejoining, Replacing
 from raylite.actors.primary.relay import Relay
-from raylite.actors.service import Registrar, Service
+from raylite.actors.registry_client import Registrar
+from raylite.actors.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.status import Verified
 

@@ -15,12 +15,12 @@ import apsw
 import msgspec
 
 from raylite.actors import machine
-from raylite.actors.core.history import encode_notes
-from raylite.actors.core.piece import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.idempotency import encode_notes
 from raylite.actors.machine import boottime
 from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, is_settled
 from raylite.actors.primary.wal_reader import WalReader
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.load import Load, LoadingEngine
 from raylite.actors.sqlite.snapshot import Snapshot, checked
 from raylite.actors.storage.generation import Generation

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from raylite.actors import machine
+from raylite.actors.core.entry_writer import Made
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.piece import Made
 from raylite.policies import limits
 
 

@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 
 from raylite.actors.core.leader import Leader
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.service import Registrar
-from raylite.actors.usage import Idleness
+from raylite.actors.registry_client import Registrar
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 
 
-async def ask_for_rest(idleness: Idleness, registrar: Registrar, database_id: str, seconds: float) -> None:
+async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: str, seconds: float) -> None:
     """What a primary does: whenever nobody has used it for so long, it says so to the registry. For ever.
 
     Not at once: whoever woke it may take a while to find it, and it must not sleep again by then.

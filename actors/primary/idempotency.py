@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.sqlite.engine import Execution
-from raylite.actors.sqlite.trace import row_bytes
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.policies import errors
 from raylite.policies.errors import (
     Corrupt,

@@ -42,7 +42,7 @@ class Import:
 
     def __init__(self, database: str, kind: Kind, size: int, file: SpoolFile) -> None:
         self.database, self.kind, self.size, self.file = database, kind, size, file
-        self.stop = Stop(limits.LONGEST_QUERY_SECONDS)
+        self.stop = Stop(limits.TRANSFER_SECONDS)
         self.load = Load(file.path, kind, self.stop.check)
         self.begun = False
         self.over = asyncio.Event()
@@ -60,7 +60,7 @@ class Import:
                 "this import has already been started by an earlier request",
             )
         self.begun = True
-        self.stop = Stop(min(seconds, limits.LONGEST_QUERY_SECONDS))
+        self.stop = Stop(min(seconds, limits.TRANSFER_SECONDS))
         self.load = Load(self.file.path, self.kind, self.stop.check)
 
     async def write(self, request: WriteImport) -> None:
@@ -236,6 +236,6 @@ async def take(run: Run, database: str, bookmark: str) -> Taken:
             taken.append(Taken(snapshot, ran.mark))
             return ran
 
-        await run(database, bookmark, limits.QUERY_SECONDS, job)
+        await run(database, bookmark, limits.TRANSFER_CALL_SECONDS, job)
         stack.pop_all()
     return taken[0]

@@ -14,11 +14,11 @@ from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.peers import peer_of
+from raylite.actors.core.progress import peer_of
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.machine import boottime
 from raylite.actors.primary.relay import Relay
-from raylite.actors.service import Registrar
+from raylite.actors.registry_client import Registrar
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable

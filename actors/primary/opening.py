@@ -63,7 +63,7 @@ class Opening:
         self, database: str, bookmark: str, seconds: float, job: FileJob
     ) -> tuple[Ran, Bookmark]:
         """As `run`, for steps of transfers, which nobody sends again: a reign that begins is waited for."""
-        await self.wait(min(seconds, limits.QUERY_SECONDS))
+        await self.wait(min(seconds, limits.TRANSFER_CALL_SECONDS))
         return await self.run(database, bookmark, seconds, job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:

@@ -7,8 +7,10 @@ from collections import deque
 from collections.abc import Callable
 
 from raylite.actors import threads
-from raylite.actors.core.peers import Ship, Window
-from raylite.actors.core.piece import Made, Span, describe
+from raylite.actors.core.entry_writer import Made, Span
+from raylite.actors.core.piece import describe
+from raylite.actors.core.sending import Ship
+from raylite.actors.core.window import Window
 from raylite.actors.executor import DaemonExecutor
 from raylite.actors.service import Hold
 from raylite.policies.errors import Corrupt

@@ -15,7 +15,7 @@ from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.imports import take
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.replacement import Replacement
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.generation import Generation
 from raylite.actors.transfers import Taken
@@ -79,7 +79,7 @@ class PrimaryPast:
     async def restore(self, bookmark: str) -> Restored:
         """Makes the database what it was at that bookmark, as one entry. Raises what a write raises."""
         with closing(Replacement(await self.prepare(bookmark))) as replacement:
-            seconds = limits.LONGEST_QUERY_SECONDS
+            seconds = limits.TRANSFER_SECONDS
             _, mark = await self._opening.run(self._database_id, bookmark, seconds, replacement.run)
             return Restored(str(mark), replacement.undo)
 

@@ -12,9 +12,10 @@ import msgspec
 from raylite.actors import machine, threads
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
+from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.piece import EntryWriter, Made
 from raylite.actors.core.takeover import Adopted
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
 from raylite.actors.primary.dispatcher import Dispatcher
@@ -31,14 +32,14 @@ from raylite.actors.primary.replay import advance_by, bring_up
 from raylite.actors.primary.resolution import Resolution
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.writer import Writer
-from raylite.actors.service import Registrar, Service, Surroundings
+from raylite.actors.registry_client import Registrar
+from raylite.actors.service import Service, Surroundings
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
@@ -72,7 +73,7 @@ class Primary(PastMethods, Service):
         self._accepts_queries = False
         self._transfers: PrimaryTransfers | None = None
         self._duties: Duties | None = None
-        self.idleness = Idleness()
+        self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
         self._awaited_end: asyncio.TimerHandle | None = None
         self._opening = Opening(config.database, config.database_id, self._epoch)

@@ -10,10 +10,13 @@ from typing import Protocol, cast
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
+from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.entry_writer import Made
+from raylite.actors.core.gate import Respond, Waiting
 from raylite.actors.core.leader import Propose
-from raylite.actors.core.peers import Fetch, Forward, Rebase, Ship, peer_of
-from raylite.actors.core.piece import Made, describe_all
-from raylite.actors.core.primary import Respond, Waiting
+from raylite.actors.core.piece import describe_all
+from raylite.actors.core.progress import peer_of
+from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Adopted, Ask
 from raylite.actors.links import Link
 from raylite.actors.machine import boottime, wall_us

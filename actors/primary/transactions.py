@@ -6,15 +6,16 @@ import asyncio
 
 import msgspec
 
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime
 from raylite.actors.primary.write_request import Transaction, TransactionState, WriteRequest
 from raylite.actors.primary.writer import Writer
 from raylite.actors.stream.connection import Connection
-from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, TransactionLost
-from raylite.policies.query import Mode, Query, Statement, Texts
+from raylite.policies.lru import SqlCache
+from raylite.policies.query import Mode, Query, Statement
 
 _NOT_OPEN = "the current primary has no record of the transaction, probably because of a failover"
 _ROLLED_BACK = "the client requested a rollback"
@@ -26,10 +27,10 @@ class Transactions:
     Each query of a transaction has a step number and runs at most once.
     """
 
-    def __init__(self, name: str, writer: Writer, idleness: Idleness, config: Config) -> None:
+    def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
         self._name, self._writer, self._idleness, self._config = name, writer, idleness, config
         self._open: dict[str, Transaction] = {}
-        self._ended: Texts[str] = Texts(limits.WAITING_QUERIES)
+        self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
         self._callers: set[Connection] = set()
 
     def attach(self, request: WriteRequest, caller: Connection | None) -> None:
@@ -51,7 +52,7 @@ class Transactions:
             if transaction is not None:
                 self._abort(transaction, _ROLLED_BACK)
             elif name not in self._ended:  # the first query may still be in flight
-                self._ended.note(name, _ROLLED_BACK)
+                self._ended.put(name, _ROLLED_BACK)
             raise self.lost(query)
         if transaction is None:
             if query.step or name in self._ended:
@@ -138,7 +139,7 @@ class Transactions:
         self._cancel_timer(transaction)
         transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason
         del self._open[transaction.name]
-        self._ended.note(transaction.name, transaction.reason)
+        self._ended.put(transaction.name, transaction.reason)
         self._idleness.add(-1)
 
     def _cancel_timer(self, transaction: Transaction) -> None:

@@ -18,7 +18,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.write_request import Transaction, WriteRequest
-from raylite.actors.sqlite.engine import Apart
+from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.request import SEE_QUERIES, Request, RequestQueue, RequestState, Transition
 from raylite.actors.sqlite.watchdog import check_overrun
 from raylite.actors.sqlite.workers import Job, Workers, resolve

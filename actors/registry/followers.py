@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import Base
+from raylite.actors.core.log_index import Base
 from raylite.actors.machine import boottime
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.supervision import PROBE_SECONDS

@@ -26,7 +26,8 @@ from raylite.actors.registry.routing import Publication
 from raylite.actors.registry.supervision import Supervision
 from raylite.actors.registry.tokens import TokenBook, TokenMethods
 from raylite.actors.registry.waking import Sleepers, Waking, is_idle
-from raylite.actors.service import Registrar, Surroundings
+from raylite.actors.registry_client import Registrar
+from raylite.actors.service import Surroundings
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.config import Config, extra_takeover_seconds

@@ -28,7 +28,8 @@ from raylite.actors.machine import boottime
 from raylite.actors.replica.near import Marks
 from raylite.actors.replica.wal_appender import Mark, WalAppender, Written
 from raylite.actors.replica.wal_index import WalIndex
-from raylite.actors.sqlite.connection import Connection, connect
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
 from raylite.actors.storage.files import Direct, Medium, full_as_error, full_or, is_full
 from raylite.actors.storage.generation import Generation

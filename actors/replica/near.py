@@ -18,11 +18,13 @@ from typing import Final
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import DATABASE, MARKS, generations_at
 from raylite.actors.storage.files import Medium, full_or
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
 from raylite.policies.query import Query
 
@@ -93,9 +95,9 @@ class NearCopy:
     same file, and SQLite keeps one state of each file in a process, with the WAL that it first had.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         """Use `find`. Raises OSError or ValueError if there is none in this folder that this process may read."""
-        self._folder, self._process = folder, os.getpid()
+        self._folder, self._process, self._config = folder, os.getpid(), config
         with (folder / MARKS).open("rb") as file:
             self._map = mmap.mmap(file.fileno(), _BYTES, access=mmap.ACCESS_READ)
         if self._map[_BOOT:] != this_boot():
@@ -106,7 +108,7 @@ class NearCopy:
         self._place_of = lru_cache(_LOOKS)(Bookmark.unpack)
 
     @classmethod
-    def find(cls, place: Path) -> NearCopy | None:
+    def find(cls, place: Path, config: Config = DEFAULT_CONFIG) -> NearCopy | None:
         """The copy of the replica whose directory is `place`, or lately one beside it; None if none lives there."""
         if not _FINDING.acquire(blocking=False):  # another thread's, or one's that was lost in a fork
             return None
@@ -120,7 +122,7 @@ class NearCopy:
                     return None
             for folder in generations_at(place):
                 with contextlib.suppress(OSError, ValueError):
-                    _FOUND[place] = found = cls(folder)
+                    _FOUND[place] = found = cls(folder, config)
                     if found.lives:
                         return found
             return None
@@ -174,7 +176,7 @@ class NearCopy:
             ):
                 return None
             if engine is None:
-                engine = Engine.guest(str(self._folder / DATABASE))
+                engine = Engine.guest(str(self._folder / DATABASE), self._config)
                 self._engines.append(engine)
             execution = engine.execute(query, seconds)
             mark = self._place(_SEEN)

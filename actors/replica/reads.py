@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Found, ReadPool
 from raylite.actors.sqlite.request import Request, Transition
 from raylite.policies.bookmark import Bookmark
@@ -21,7 +21,8 @@ class PendingReads:
 
     async def run(self, pool: ReadPool, request: Request) -> Found:
         """Run a read in the pool and return its result."""
-        result = self._results[request] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
+        self._results[request] = result
         pool.submit(request)
         return await result
 

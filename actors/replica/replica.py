@@ -16,12 +16,13 @@ from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import Past, execute
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime, wall
 from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.service import Service, Surroundings
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Found
 from raylite.actors.sqlite.request import Request
 from raylite.actors.sqlite.workers import Workers
@@ -30,7 +31,6 @@ from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.actors.transfers import Exports, Taken
-from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import (
@@ -70,7 +70,7 @@ class Replica(Service):
         self._following: Following | None = None
         self._exports: Exports | None = None
         self._past: ReplicaPast | None = None
-        self._idleness = Idleness()
+        self._idleness = IdleTimer()
         self.hold(self._start())
 
     async def _start(self) -> None:

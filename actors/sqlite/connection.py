@@ -9,22 +9,8 @@ from typing import Final
 import apsw
 from apsw import sqlite_extra
 
-from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row, viewed
+from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
-
-__all__ = [
-    "STATEMENTS_KEPT",
-    "Connection",
-    "Cursor",
-    "Row",
-    "connect",
-    "enforce_foreign_keys",
-    "enforces_foreign_keys",
-    "heap_limit_bytes",
-    "immutable",
-    "overwrite",
-    "viewed",
-]
 
 STATEMENTS_KEPT: Final = 256
 _OVERWRITE_PAGES: Final = 256

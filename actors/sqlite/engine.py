@@ -19,7 +19,6 @@ from typing import Final, Self
 
 import apsw
 
-from raylite.actors.machine import boottime
 from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer, changes_rows, keeps_compiled
 from raylite.actors.sqlite.commits import Commits, OnCommit
@@ -50,9 +49,8 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import Dialect, Mode, Query, Statement, check, is_small
-
-__all__ = ["Apart", "Engine", "Execution"]
+from raylite.policies.query import Dialect, Mode, Query, Statement
+from raylite.policies.validation import check, is_small
 
 _ATTEMPTS: Final = 3
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
@@ -210,12 +208,10 @@ class Engine:
         self._commits.release([execution])
         return execution
 
-    def execute_together(
-        self, queries: Sequence[Query], seconds: float, until: float = math.inf
-    ) -> list[Execution]:
+    def execute_together(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
         """Run queries in order as one group commit, each with a timeout of `seconds`.
 
-        The queries must be cacheable SQL, and none may be a script. No query starts after the `boottime` of `until`.
+        The queries must be cacheable SQL, and none may be a script.
 
         Raises:
             Apart: A query failed, or would have failed if it had been committed separately. None took effect.
@@ -223,14 +219,12 @@ class Engine:
         if self._commits.lost:
             raise Apart(None)
         ran: list[tuple[list[StatementRun], bool]] = []
-        committed, held, row_id, broke = False, 0, self._trace.last_row_id, False
-        self._commits.holds, self._trace.on_loop = True, self.on_loop
+        committed, held, row_id = False, 0, self._trace.last_row_id
+        self._commits.holds = True
         try:
             self._internal.once(BEGIN)
             for query in queries:
-                self.under_way = query if boottime() < until else None
-                if self.under_way is None:
-                    raise Interrupted("the group commit")
+                self.under_way = query
                 check(query)
                 self._trace.start(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
@@ -245,8 +239,7 @@ class Engine:
                 ran.append((self._trace.done, self._trace.wrote))
             self._internal.once(COMMIT)
             committed = True
-        except CAUGHT as caught:
-            broke = isinstance(caught, apsw.ConstraintError)
+        except CAUGHT:
             self._trace.drop()
             self._clean_up()
         self._trace.end()
@@ -256,7 +249,7 @@ class Engine:
             self._trace.last_row_id = row_id  # the inserts were rolled back
             self._connection.set_last_insert_rowid(row_id)
             self._commits.release(())
-            raise Apart(cause, broke=broke)
+            raise Apart(cause)
         self._publish_counters()
         executions: list[Execution] = []
         for done, wrote in ran:
@@ -279,20 +272,11 @@ class Engine:
         if counters is not self._counters:
             self._counters = counters
             self._trace.writer_changes = counters[1]
-            self.set_last_row_id(counters[0])
+            self._trace.last_row_id = counters[0]
+            self._connection.set_last_insert_rowid(counters[0])
 
     def _publish_counters(self) -> None:
         self._counters = self._trace.last_row_id, self._connection.changes(), self._connection.total_changes()
-
-    @property
-    def last_row_id(self) -> int:
-        """The rowid of the last insert outside an open transaction. Any thread may read this."""
-        return self._row_id if self.is_open else self._trace.last_row_id
-
-    def set_last_row_id(self, row_id: int) -> None:
-        """Set the value of `last_insert_rowid()` for the following queries."""
-        self._trace.last_row_id = row_id
-        self._connection.set_last_insert_rowid(row_id)
 
     def interrupt(self) -> None:
         """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""

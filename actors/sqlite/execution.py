@@ -27,13 +27,12 @@ class Execution(msgspec.Struct, frozen=True):
 
 
 class Apart(Exception):
-    """A group commit was rolled back, so none of its queries took effect. Each must run separately.
+    """A group commit was rolled back, so none of its queries took effect.
 
     Attributes:
         query: The query that caused the rollback, if one did.
-        broke: Whether the cause was a constraint violation, which the same SQL may not cause with other values.
     """
 
-    def __init__(self, query: Query | None, *, broke: bool = False) -> None:
-        super().__init__("run each by itself")
-        self.query, self.broke = query, broke
+    def __init__(self, query: Query | None) -> None:
+        super().__init__("the group commit was rolled back")
+        self.query = query

@@ -22,11 +22,12 @@ import msgspec
 
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.deadline import timeout_error
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated_protocol import HEADER, RESPONSE_DECODER, Request, Setup, frame
 from raylite.policies.config import Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
-from raylite.policies.query import Query, check
+from raylite.policies.query import Query
+from raylite.policies.validation import check
 
 IDLE_SECONDS: Final = 60.0
 """Time without a query after which the child exits, to free its memory."""

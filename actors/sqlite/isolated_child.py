@@ -14,7 +14,8 @@ import time
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated_protocol import HEADER, REQUEST_DECODER, SETUP_DECODER, Setup, frame
 from raylite.policies.errors import Error
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.policies import errors
 from raylite.policies.config import Config
 from raylite.policies.query import Query

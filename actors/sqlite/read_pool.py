@@ -9,7 +9,8 @@ from functools import partial
 from typing import Protocol
 
 from raylite.actors.machine import boottime
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated import IsolatedReader
 from raylite.actors.sqlite.request import SEE_QUERIES, Request, RequestQueue, Transition
 from raylite.actors.sqlite.watchdog import check_overrun

@@ -24,21 +24,18 @@ from raylite.actors.sqlite.authorizer import (
     is_vacuum,
     keeps_compiled,
 )
-from raylite.actors.sqlite.cancellation import cancel
-from raylite.actors.sqlite.cancellation import cancelled_queries as _cancelled
 from raylite.actors.sqlite.commits import Commits
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
-from raylite.actors.sqlite.result_limits import ResultLimits, row_bytes
+from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.row_estimates import reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
-from raylite.policies.query import Mode, Statement, Value, is_small
-
-__all__ = ["Tracer", "_cancelled", "cancel", "row_bytes"]
+from raylite.policies.query import Mode, Statement, Value
+from raylite.policies.validation import is_small
 
 _PROGRESS_STEPS: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""

@@ -13,7 +13,7 @@ from typing import Final, Self
 import msgspec
 
 from raylite.actors import machine
-from raylite.actors.core.history import Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_or
 from raylite.policies import limits

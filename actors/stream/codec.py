@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.core.messages import RelayMessage
 from raylite.policies import errors
 from raylite.policies.errors import Error, ParameterError

@@ -34,8 +34,8 @@ from raylite.router.cli.wording import counted
 from raylite.router.client import api
 from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.results import Meta
 from raylite.router.client.sessions import AsyncSession
-from raylite.router.client.statements import Meta
 
 CLIENTS_PER_REGION = 2
 PAUSE_SECONDS = 0.02

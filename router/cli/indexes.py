@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import apsw
 
-from raylite.actors.sqlite.connection import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.functions import add_functions
 from raylite.router.dbapi.cursor import without_values
 

@@ -8,7 +8,7 @@ import msgspec
 
 from raylite.policies.query import Value
 from raylite.router.client.background import background
-from raylite.router.client.statements import Asked, Result, results_of
+from raylite.router.client.results import Asked, Result, results_of
 from raylite.router.client.sync import Statement
 
 

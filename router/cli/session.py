@@ -25,12 +25,12 @@ from raylite.router.cli import migrations
 from raylite.router.cli.progress import kept_from_others, moving, steps
 from raylite.router.cli.results import ResultTable, fetch_table, tables_of
 from raylite.router.client import api
+from raylite.router.client.admin import statuses_of
 from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, run_script
 from raylite.router.client.followers import rebalance, recover, replace_follower
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
-from raylite.router.client.runtime import statuses_of
 from raylite.router.client.sync import Database
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.moving import Exported, ImportedFile, Watch

@@ -20,9 +20,8 @@ from raylite.policies.transfer import TransferReply, TransferRequest
 from raylite.router.client.connections import ConnectionPool
 from raylite.router.client.local_replicas import LocalReplicas
 from raylite.router.client.route_cache import RouteCache
-from raylite.router.client.route_cache import candidates as candidates  # noqa: PLC0414
 from raylite.router.client.routing_table import RoutingTableWatcher
-from raylite.router.query.errand import Route
+from raylite.router.query.ports import Route
 
 FORKED = (
     "using raylite in a child process forked from an already connected process",

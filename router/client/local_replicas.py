@@ -9,7 +9,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import Placement
 from raylite.policies.system import Settings, copy_directory
 from raylite.router.client.routing_table import RoutingTableWatcher
-from raylite.router.query.errand import Route
+from raylite.router.query.ports import Route
 
 
 class LocalReplicas:
@@ -48,7 +48,7 @@ class LocalReplicas:
         if entry is None or Placement(actor, self._region) not in entry.replicas:
             return None
         directory = copy_directory(database_id, f"replica-{self._region}")
-        return NearCopy.find(node_directory(settings.data_dir, settings.virtual) / directory)
+        return NearCopy.find(node_directory(settings.data_dir, settings.virtual) / directory, settings.config)
 
     def close(self) -> None:
         """Close all replica files."""

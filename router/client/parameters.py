@@ -12,7 +12,8 @@ from raylite.policies.errors import (
     LimitExceeded,
     ParameterError,
 )
-from raylite.policies.query import Mode, Query, Statement, Value, check
+from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.policies.validation import check
 
 Bindable = None | bool | int | float | str | bytes | bytearray | memoryview
 """The types that `bind` accepts. SQLite has no booleans: True and False become 1 and 0."""

@@ -9,7 +9,7 @@ from raylite.policies.freshness import Health
 from raylite.policies.routing import Candidate
 from raylite.router.client.latency import RoundTrips
 from raylite.router.client.routing_table import RoutingTableWatcher
-from raylite.router.query.errand import Route
+from raylite.router.query.ports import Route
 
 
 class RouteCache:

@@ -7,7 +7,6 @@ from raylite.actors.cluster.handles import RaySurroundings
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.system import Settings
 from raylite.router.client.admin import DatabaseAdmin
-from raylite.router.client.admin import statuses_of as statuses_of  # noqa: PLC0414
 from raylite.router.client.caller import Caller
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.routing_table import RoutingTableWatcher

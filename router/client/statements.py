@@ -16,32 +16,13 @@ from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.parameters import Bindable, checked, counted, values, with_rows
 from raylite.router.client.results import (
     Asked,
-    Meta,
     Result,
     Row,
-    Timings,
     as_lists,
     first_of,
     results_of,
 )
-from raylite.router.client.session_order import SessionAsker
 from raylite.router.query.write import WritePermit
-
-__all__ = [
-    "Asked",
-    "AsyncPast",
-    "AsyncStatement",
-    "Bindable",
-    "Meta",
-    "Result",
-    "SessionAsker",
-    "Timings",
-    "batch_of",
-    "checked",
-    "results_of",
-    "values",
-    "with_rows",
-]
 
 
 class AsyncStatement:

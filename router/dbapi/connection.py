@@ -19,7 +19,7 @@ from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
 from raylite.policies.sql_tokens import GAP, first_word, is_empty
 from raylite.router.client import api
-from raylite.router.client.statements import checked, with_rows
+from raylite.router.client.parameters import checked, with_rows
 from raylite.router.client.sync import Database, Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.cursor import Cursor, Parameters, RowFactory, bound, row_factory

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 from raylite.policies import limits
 from raylite.policies.query import Rows, Value
 from raylite.policies.sql_tokens import TokenKind, first_word, main_keyword, tokens_of
-from raylite.router.client.statements import Bindable, values
+from raylite.router.client.parameters import Bindable, values
 from raylite.router.dbapi import errors
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import msgspec
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 __all__ = ["AnyoneMay", "Authorizer", "Databases", "Management", "Scope", "Target"]
 

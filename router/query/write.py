@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors import machine
-from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import (
     Cancelled,

@@ -17,7 +17,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from raylite.actors.sqlite.connection import Connection, Row, viewed
+from raylite.actors.sqlite.apsw_types import Connection, Row, viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
 from raylite.policies.errors import NotAllowed, ParameterError, StatementError

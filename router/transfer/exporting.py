@@ -24,7 +24,7 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotPrimary, ParameterError, Unavailable, Unreachable
 from raylite.policies.transfer import Kind, Opened, OpenExport, Part, ReadExport
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
 from raylite.router.transfer.dump import Selection, dump
 from raylite.router.transfer.moving import (

@@ -17,7 +17,7 @@ from typing import Final
 import apsw
 
 from raylite.actors import machine
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.load import IMPORT_INTACT
@@ -47,7 +47,7 @@ from raylite.policies.transfer import (
     WatchImport,
     WriteImport,
 )
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
 from raylite.router.transfer.exporting import RETRY
 from raylite.router.transfer.moving import ImportedFile, Step, Watch, Way, closing, in_parallel, on_thread

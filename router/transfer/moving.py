@@ -18,7 +18,7 @@ from raylite.actors.transfers import Stop
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, ParameterError, Unreachable
 from raylite.policies.transfer import CloseTransfer, TransferReply, TransferRequest
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 T = TypeVar("T")
 

@@ -39,8 +39,9 @@ from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.policies.versions import RELEASE
 from raylite.router.client.api import connect, connect_async, init, local, set_routing_policy, shutdown
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.router.client.results import Meta, Result, Timings
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction
-from raylite.router.client.statements import AsyncPast, AsyncStatement, Meta, Result, Timings
+from raylite.router.client.statements import AsyncPast, AsyncStatement
 from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
 from raylite.router.ray_data.read_sql import read_sql
 from raylite.router.transfer.moving import Exported, ImportedFile, Step

@@ -19,7 +19,7 @@ from tests.small_mount import SmallMount, small_mount
 
 import raylite
 from raylite.actors.cluster import handles
-from raylite.actors.follower.segment import SEGMENT_SUFFIX
+from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import StorageFull
 from raylite.policies.status import ActorStatus

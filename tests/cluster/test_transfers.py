@@ -7,7 +7,7 @@ from pathlib import Path
 import apsw
 
 import raylite
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.router.cli import dataset
 
 TABLES = ("countries", "cities")

@@ -8,7 +8,7 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
-from raylite.actors.core.log import Base
+from raylite.actors.core.log_index import Base
 from raylite.actors.core.messages import RelayMessage
 from raylite.actors.stream.codec import (
     REQUEST,

@@ -20,7 +20,7 @@ from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.application import application
 from raylite.router.http.ports import AnyoneMay, Authorizer, Leave, Target
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 CREATED_US = 1_700_000_000_000_000
 

@@ -18,7 +18,8 @@ from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name
 from raylite.policies.transfer import TransferReply, TransferRequest
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-from raylite.router.query.errand import Route, Router
+from raylite.router.query.ports import Route
+from raylite.router.query.router import Router
 
 PRIMARY = "primary:shop"
 

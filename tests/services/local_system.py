@@ -11,11 +11,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import Base
+from raylite.actors.core.log_index import Base
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
+from raylite.actors.registry_client import Registrar
 from raylite.actors.replica.replica import Replica, ReplicaConfig
-from raylite.actors.service import Registrar, Service
+from raylite.actors.service import Service
 from raylite.actors.storage.files import Files
 from raylite.actors.stream.codec import from_failure
 from raylite.actors.stream.connection import Connection

@@ -23,7 +23,7 @@ from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.conversation import Conversation
 from raylite.router.http.ports import Target
 from raylite.router.http.requests import Group
-from raylite.router.query.errand import Router
+from raylite.router.query.router import Router
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 FILLED = f"INSERT INTO t (a) {ENDLESS}"
@@ -36,7 +36,7 @@ def run(tmp_path: Path, scenario: Scenario) -> None:
         async with running(tmp_path) as system:
             system.start_replica("weur")
             database = Driver(system).database()
-            await asyncio.wait_for(scenario(system, database), limits.STATEMENT_SECONDS)
+            await asyncio.wait_for(scenario(system, database), 30)
 
     asyncio.run(whole())
 
@@ -46,7 +46,7 @@ async def found(system: LocalSystem) -> tuple[Service, UnderWay]:
     for _ in itertools.count():
         for service in (*system.around.services.values(),):
             for one in await service.queries():
-                if one.seconds > limits.LONG_READ_SECONDS:
+                if one.seconds > limits.SLOW_SECONDS:
                     return service, one
         await asyncio.sleep(0.01)
     raise AssertionError("it looks for ever")

@@ -12,7 +12,7 @@ from tests.services.driver import PRIMARY, Driver
 from tests.services.local_system import LocalSystem
 from tests.services.test_system import run, until
 
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotAllowed, Overloaded, ParameterError, Unavailable

@@ -16,9 +16,9 @@ from tests.services.test_system import until
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
+from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import waking
-from raylite.actors.usage import Idleness
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -207,7 +207,7 @@ def test_a_deleted_database_that_was_asleep_leaves_its_name_free(tmp_path: Path)
 
 def test_whatever_is_under_way_is_no_idleness_however_long_it_takes() -> None:
     now = 100.0
-    idleness = Idleness(lambda: now)
+    idleness = IdleTimer(lambda: now)
     query = Query("0123456789abcdef", Mode.RUN, (Statement("SELECT 1"),), "", 10.0)
     now = 105.0
     assert idleness.seconds == 5

@@ -13,7 +13,7 @@ from tests.services.test_system import copies_agree
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.policies.errors import NotAllowed, ParameterError
 
 TRIGGER = "CREATE TRIGGER r AFTER INSERT ON s BEGIN DELETE FROM s; END"

@@ -12,7 +12,7 @@ from tests.services.test_system import PRIMARY, run, until
 
 from raylite.actors.core import messages as m
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.segment import OWNER, Owner
+from raylite.actors.follower.ownership import OWNER, Owner
 from raylite.actors.machine import boottime
 from raylite.actors.service import Service
 from raylite.policies import limits

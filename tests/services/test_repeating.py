@@ -11,7 +11,7 @@ from tests.services.local_system import LocalSystem
 from tests.services.test_archiving import ColdSystem, archiving_of
 from tests.services.test_trimming import begin, restarted, run, trimmed
 
-from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection

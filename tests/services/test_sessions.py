@@ -19,7 +19,7 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
 )
-from raylite.router.client.statements import Bindable
+from raylite.router.client.parameters import Bindable
 from raylite.router.client.sync import Database
 
 

@@ -11,8 +11,9 @@ import msgspec
 import pytest
 from tests.services.local_system import LocalSystem
 
-from raylite.actors.core.peers import Ship
-from raylite.actors.core.piece import EntryWriter, Span, decode_header
+from raylite.actors.core.entry_writer import EntryWriter, Span
+from raylite.actors.core.piece import decode_header
+from raylite.actors.core.sending import Ship
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.outbox import Outbox

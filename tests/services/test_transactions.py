@@ -16,7 +16,7 @@ import pytest
 from tests.services.driver import Driver
 from tests.services.python_system import PythonSystem
 
-from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.policies import limits
 from raylite.policies.errors import (
     ConstraintError,
@@ -205,7 +205,7 @@ def test_a_caller_that_is_cancelled_holds_up_nobody(shop: Database, served: Pyth
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await database.prepare("UPDATE stock SET left = 7").run(timeout=limits.TRANSACTION_IDLE_SECONDS / 2)
+        await database.prepare("UPDATE stock SET left = 7").run(timeout=5)
 
     served.run(use)
     assert left(shop) == 7
@@ -287,7 +287,7 @@ def test_who_catches_a_timeout_holds_up_nobody(shop: Database, served: PythonSys
                 await tx.prepare(endless).run()
         with pytest.raises(TransactionLost):
             await tx.commit()
-        await database.prepare("UPDATE stock SET left = 7").run(timeout=limits.TRANSACTION_IDLE_SECONDS / 2)
+        await database.prepare("UPDATE stock SET left = 7").run(timeout=5)
 
     served.run(use)
     assert left(shop) == 7

@@ -18,7 +18,8 @@ from raylite.actors.core.piece import Piece
 from raylite.actors.machine import boottime
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.near import NearCopy
-from raylite.actors.sqlite.connection import Connection, connect
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
 from raylite.actors.storage.files import Direct
 from raylite.actors.storage.generation import Generation

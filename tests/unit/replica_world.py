@@ -17,7 +17,8 @@ from tests.unit.replica_process import Command, Reply, check_of, state_of
 from raylite.actors.core.piece import Header, Kind, Pages, Piece, describe, encode
 from raylite.actors.primary.wal_reader import Commit, WalReader
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.sqlite.connection import Connection, connect
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import Medium
 from raylite.actors.storage.generation import Generation

@@ -11,7 +11,7 @@ import pytest
 from raylite.actors import responses
 from raylite.actors.metrics import Metric, measured
 from raylite.actors.responses import Responder
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError

@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cluster.system import cold_address
-from raylite.actors.follower.segment import Owner
+from raylite.actors.follower.ownership import Owner
 from raylite.actors.service import node_directory
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
 from raylite.policies.quorum import Member, Members

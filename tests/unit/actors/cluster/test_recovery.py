@@ -15,7 +15,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
-from raylite.actors.follower.segment import Owner
+from raylite.actors.follower.ownership import Owner
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import RECORD_VERSION, SystemRecord

@@ -11,10 +11,11 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raylite.actors.core.piece import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.machine import boottime
 from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.sqlite.connection import Connection, connect
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation

@@ -16,8 +16,9 @@ import apsw
 import msgspec
 import pytest
 
-from raylite.actors.core.history import KEY_BYTES, Keys
-from raylite.actors.core.piece import EntryWriter, Made, decode_pages
+from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.idempotency import KEY_BYTES, Keys
+from raylite.actors.core.piece import decode_pages
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.load import opened

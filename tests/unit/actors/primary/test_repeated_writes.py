@@ -9,11 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.history import KEY_BYTES, Keys
-from raylite.actors.core.piece import EntryWriter, Kind, Made, Span, decode_header, notes_of
+from raylite.actors.core.entry_writer import EntryWriter, Made, Span
+from raylite.actors.core.idempotency import KEY_BYTES, Keys
+from raylite.actors.core.piece import Kind, decode_header, notes_of
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.idempotency import decode_outcome, encode_outcome
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.policies import limits

@@ -8,13 +8,15 @@ import pytest
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
+from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.follower import FollowerLog, Reply
+from raylite.actors.core.gate import Queries, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.log import HeldLog, LogIndex
-from raylite.actors.core.peers import Ship, peer_of
-from raylite.actors.core.piece import EntryWriter, Made
-from raylite.actors.core.primary import Queries, Waiting
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_index import LogIndex
+from raylite.actors.core.progress import peer_of
+from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.primary.hand_over import HandOver
 from raylite.policies import limits

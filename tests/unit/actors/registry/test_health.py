@@ -14,7 +14,7 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.freshness import Health
 from raylite.policies.routing import Nearest
 from raylite.policies.status import ActorStatus
-from raylite.router.client.caller import candidates
+from raylite.router.client.route_cache import candidates
 
 REGIONS = ("enam", "weur", "apac")
 PRIMARY = Placement("primary:shop", "enam")

@@ -14,7 +14,8 @@ from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors.core.piece import decode_pages
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.sqlite.connection import Connection, connect
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory, Record
 from raylite.actors.storage.files import Direct

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import threading
@@ -12,19 +13,25 @@ from typing import Any
 
 import msgspec
 import pytest
-from raylite.actors.sqlite.thread import QuickTexts
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors import machine
 from raylite.actors.replica.copy import ReplicaCopy
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.near import NearCopy
-from raylite.actors.sqlite.engine import Engine, Execution
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.replica.reads import PendingReads
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.read_pool import ReadPool
+from raylite.actors.sqlite.request import Request
+from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import MARKS, Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.config import Config
+from raylite.policies.hints import SpeedHints
 from raylite.policies.query import Mode, Query, Statement
 
 
@@ -242,20 +249,33 @@ def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
     assert refused
 
 
-def test_a_replica_s_answer_is_covered_by_its_bookmark_whatever_is_shown_meanwhile(
-    copy: Copy, primary: Primary
+@pytest.mark.parametrize("inline", [False, True])
+def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_arrived(
+    copy: Copy, primary: Primary, monkeypatch: pytest.MonkeyPatch, inline: bool
 ) -> None:
-    """Its snapshot may begin behind what the copy was at when the query came."""
+    query = Query(DATABASE, Mode.RUN, (Statement("SELECT max(rowid) FROM t"),), "", 10.0)
+    execute = Engine.execute
 
-    class Late:
-        def execute(self, query: Query, seconds: float, *, patience: float) -> Execution:
-            copy.apply(primary.entries[3])
-            return engine.execute(query, seconds, patience=patience)
+    def late(engine: Engine, *arguments: Any, **options: Any) -> Execution:
+        copy.apply(primary.entries[3])
+        return execute(engine, *arguments, **options)
 
-    replica: Any = object.__new__(ReplicaCopy)
-    replica._quick = QuickTexts()
-    with closing(Engine.reader(str(copy.file.database))) as engine:
-        execution, mark = replica._read(Late(), copy.file, COUNT, 10.0)
+    async def read() -> Any:
+        source: Any = object.__new__(ReplicaCopy)
+        source._file = copy.file
+        workers, reads = Workers("test", pytest.fail), PendingReads(pytest.fail)
+        pool = ReadPool("test", str(copy.file.database), Config(), workers, source, reads, on_primary=False)
+        await reads.run(pool, Request(query, machine.boottime(), 10.0))
+        monkeypatch.setattr(SpeedHints, "is_fast", lambda *_: True)
+        monkeypatch.setattr(Engine, "execute", late)
+        monkeypatch.setattr(limits, "SLOW_SECONDS", 60.0)
+        request = Request(query, machine.boottime(), 10.0)
+        found = pool.read_inline(query, 10.0) if inline else await reads.run(pool, request)
+        await pool.close()
+        await workers.stop(10.0)
+        return found
+
+    execution, mark = asyncio.run(read())
     assert (execution.results[0].rows, mark) == ([(3,)], primary.entries[3].place)
 
 
@@ -333,7 +353,7 @@ def test_a_read_that_a_signal_interrupts_keeps_no_later_one_in_its_state(
 
     assert reader.read(rows, None, 10.0)
     with monkeypatch.context() as patch:
-        patch.setattr(Tracer, "_charge", interrupted)
+        patch.setattr(ResultLimits, "add_row", interrupted)
         with pytest.raises(KeyboardInterrupt):
             reader.read(rows, None, 10.0)
     copy.apply(primary.entries[3])

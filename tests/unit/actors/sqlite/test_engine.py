@@ -520,7 +520,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
     with pytest.raises(Apart):
         database.writer.execute_together(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
-    assert database.writer.last_row_id == 50
+    assert database.writer.counters[0] == 50
 
 
 def test_what_takes_long_in_few_steps_is_noticed_among_others(

@@ -14,9 +14,10 @@ import msgspec
 import pytest
 
 from raylite.actors.sqlite import isolated
-from raylite.actors.sqlite.engine import Engine, Execution
+from raylite.actors.sqlite.cancellation import cancel
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated import IsolatedReader
-from raylite.actors.sqlite.trace import cancel
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable

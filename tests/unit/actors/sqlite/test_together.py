@@ -8,7 +8,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.machine import boottime
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.storage.wal_format import EMPTY
@@ -124,14 +123,3 @@ def test_after_an_error_nothing_has_happened_and_its_cause_is_named(
     assert isinstance(database.engine.execute(wrong, seconds).error, Error)
     assert database.engine.execute_together([ask((INSERT, (2,))), later], SECONDS)
     assert (70,) in database.rows()
-
-
-def test_after_a_time_none_begins_and_nobody_is_to_blame(database: Database) -> None:
-    counted = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT count(*) FROM n"
-    queries = [ask((INSERT, (2,))), *(ask((counted, (400_000,))) for _ in range(50))]
-    began = boottime()
-    with pytest.raises(Apart) as apart:
-        database.engine.execute_together(queries, SECONDS, began + 0.3)
-    assert boottime() - began < SECONDS / 2
-    assert apart.value.query is None
-    assert database.rows() == [(1,)]

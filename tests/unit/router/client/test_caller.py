@@ -17,7 +17,7 @@ from raylite.router.client import connections, latency, local_replicas
 from raylite.router.client.latency import MEASURING, watch
 from raylite.router.client.local_replicas import LocalReplicas
 from raylite.router.client.runtime import Runtime
-from raylite.router.query.errand import Route
+from raylite.router.query.ports import Route
 
 SILENT = NoReply("replica:shop:enam", "no answer")
 

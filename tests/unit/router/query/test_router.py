@@ -27,7 +27,7 @@ from tests.unit.router_world import (
 )
 from tests.unit.virtual_loop import now, run
 
-from raylite.actors.core.history import KEY_BYTES
+from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import (

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.connection import viewed
+from raylite.actors.sqlite.apsw_types import viewed
 from raylite.policies.errors import NotAllowed, ParameterError, StatementError
 from raylite.policies.query import Value
 from raylite.router.transfer.dump import Selection, dump, literal, quoted
