@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nlargest
-from itertools import chain, repeat
+from itertools import chain, cycle
 from math import frexp, inf
 from typing import Final
 
@@ -51,7 +51,7 @@ class Responder:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
             tracing.served(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
         work = self.work
-        texts = chain(query.statements, repeat(query.statements[-1]))  # A script has many results.
+        texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):
             meta, tally = result.meta, self._tally_by_sql.get(statement.sql) or self._tally(statement.sql)
             read, written = meta.rows_read or 0, meta.rows_written or 0

@@ -28,7 +28,15 @@ from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Cancelled, Corrupt, Error, NoReply, TransactionLost, Unreachable
+from raylite.policies.errors import (
+    Cancelled,
+    Corrupt,
+    Error,
+    NoReply,
+    NotAllowed,
+    TransactionLost,
+    Unreachable,
+)
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 
@@ -74,10 +82,13 @@ class Dispatcher:
             waited: Seconds since the query arrived.
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
+        is_read = query.only_reads or query.expect_read
+        if is_read and query.transaction:  # it would stay open on a pooled connection
+            raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
         self._admit(query.bookmark, goes_on=query.step > 0)
         arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
         response: Later[Answer | Failure] = Later(loop=self._loop)
-        if query.only_reads or query.expect_read:
+        if is_read:
             read = Request(query, arrived, seconds)
             self._queries[read] = response
             if (found := self.reads.read_inline(query, seconds - waited)) is None:
@@ -132,6 +143,7 @@ class Dispatcher:
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
         self.writer.stop()
+        self.reads.stop()
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
         for request in (*self._queries, *self._jobs):

@@ -196,8 +196,10 @@ class Writer:
                 future.set_exception(self._closed())
 
     async def join(self) -> None:
-        """Wait for the running job. Its timeout bounds the wait, and a stuck statement ends the process."""
-        while self._running is not None:  # noqa: ASYNC110 - happens once, at shutdown
+        """Interrupt a running request and wait for the job to end. A stuck statement ends the process."""
+        while self._running is not None:
+            if self._running:  # maintenance is never interrupted
+                self._file.engine.interrupt()
             await asyncio.sleep(limits.HANDOFF_SECONDS)
 
     # Choosing the next job
@@ -374,10 +376,12 @@ class Writer:
         error = check_overrun(self._file.engine)
         if error is None:
             return
+        running = self._running or ()
+        if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
+            return  # a group is interrupted early, but its queries have their own timeouts
         self._owner.stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"
-        running = self._running or ()
         for request in running:
             if request.query.mode is Mode.SCRIPT:  # its earlier statements have committed
                 self._owner.fail(request, OutcomeUnknown(self._name, error.summary))

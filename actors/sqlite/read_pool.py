@@ -164,13 +164,17 @@ class ReadPool:
             (self._untrusted if is_untrusted else self._new).push(request)
             self._schedule()
 
-    async def close(self) -> None:
-        """Reject queued reads, interrupt running reads and close the connections. Safe to repeat."""
+    def stop(self) -> None:
+        """Reject queued and later reads, and interrupt running reads."""
         self._is_closed = True
         if self._pause is not None:
             self._pause.cancel()
         for request in (*self._new.drain(), *self._slow.drain(), *self._untrusted.drain()):
             self._sink.fail(request, self._closed())
+
+    async def close(self) -> None:
+        """Stop, wait for the running reads and close the connections. Safe to repeat."""
+        self.stop()
         while self._running:  # noqa: ASYNC110 - `_watch` interrupts them, or ends the process
             await asyncio.sleep(limits.HANDOFF_SECONDS)
         readers: list[_Reader] = [*self._general, *self._express, *self._isolated]

@@ -29,7 +29,7 @@ from raylite.actors import machine
 from raylite.actors.cold.object_store import OPENERS
 from raylite.actors.replica import near
 from raylite.actors.replica.near import NearCopy
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

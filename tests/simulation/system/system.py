@@ -25,7 +25,7 @@ from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cold import marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
-from raylite.actors.follower.segment import SEGMENT_SUFFIX
+from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry

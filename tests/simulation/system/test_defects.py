@@ -27,7 +27,9 @@ from tests.unit.actors.primary.test_file import Copy
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Membership
-from raylite.actors.core.log import HeldLog, LogIndex, StoreFounded
+from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log_effects import StoreFounded
+from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.machine import wall_us

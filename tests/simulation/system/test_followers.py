@@ -22,7 +22,8 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
 from raylite.actors.core.primary import Phase
-from raylite.actors.follower.follower import Follower, StoredLogs
+from raylite.actors.follower.follower import Follower
+from raylite.actors.follower.log_store import StoredLogs
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.errors import (

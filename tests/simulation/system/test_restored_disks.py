@@ -13,7 +13,7 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import Retention
 from raylite.actors.core import messages as m
-from raylite.actors.core.piece import EntryWriter
+from raylite.actors.core.entry_writer import EntryWriter
 from raylite.actors.registry import removal
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotPrimary, Unreachable

@@ -25,7 +25,7 @@ from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.wal_reader import Commit, WalReader
-from raylite.actors.sqlite.engine import Apart
+from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
 from raylite.policies.config import Config

@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from raylite.actors.machine import boottime
-from raylite.actors.sqlite.engine import Execution
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Counters, ReadPool
 from raylite.actors.sqlite.request import Request, RequestState, Transition
 from raylite.actors.sqlite.workers import Workers
