@@ -192,7 +192,7 @@ class Engine:
         trace.end()
         if trace.forward and query.only_reads and self._beside:
             trace.forward, problem = False, refusal
-        if trace.wrote and not self.is_open and (problem is None or isinstance(problem, PartlyApplied)):
+        if trace.wrote and not self.is_open and not (problem and query.transaction):
             self._publish_counters()
         self._has_settings = self._has_settings or self._authorizer.settings
         self._has_written = self.is_open and (self._has_written or trace.wrote)
@@ -261,7 +261,7 @@ class Engine:
 
     @property
     def counters(self) -> tuple[int, int, int]:
-        """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last committed write.
+        """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last write.
 
         Any thread may read this. It never reflects an open transaction.
         """
@@ -274,9 +274,13 @@ class Engine:
             self._trace.writer_changes = counters[1]
             self._trace.last_row_id = counters[0]
             self._connection.set_last_insert_rowid(counters[0])
+            self._size.invalidate()
 
     def _publish_counters(self) -> None:
-        self._counters = self._trace.last_row_id, self._connection.changes(), self._connection.total_changes()
+        connection = self._connection
+        # As in SQLite and D1, the rowid of an insert that failed later still counts.
+        row_id = connection.last_insert_rowid() if self._trace.recalls is None else self._trace.last_row_id
+        self._counters = row_id, connection.changes(), connection.total_changes()
 
     def interrupt(self) -> None:
         """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""

@@ -35,6 +35,10 @@ class DatabaseSize:
         at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_bytes) + 4
         self._pages = int.from_bytes(os.pread(self._wal, 4, at), "big")
 
+    def invalidate(self) -> None:
+        """Refresh the size after the next query. A query that reads no table does not notice new commits."""
+        self._version = -1
+
     def bytes_now(self) -> int:
         """Return the size in bytes as this connection sees it."""
         if self._reader and self._connection.data_version() != self._version:

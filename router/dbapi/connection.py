@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, Self
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS, Pragma, is_on, milliseconds, parse_pragma
 from raylite.actors.sqlite.sql_text import statements
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows, StatementMeta, Value
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
@@ -40,6 +41,8 @@ _SAVEPOINT: Final = re.compile(
     re.IGNORECASE,
 )
 """Its name is the group."""
+_DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
+"""Stands for the `query_seconds` setting. It is a new object, so identity tells it from an explicit `timeout=30.0`."""
 _LEAST_SECONDS: Final = 1.0
 _FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 _THERE: Final = frozenset(("regexp", "percentile", "uuid4"))
@@ -140,7 +143,7 @@ class Connection:
     def __init__(
         self,
         session: Session,
-        timeout: float | None = None,
+        timeout: float = _DEFAULT_TIMEOUT,
         seen: Seen | None = None,
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
@@ -680,8 +683,8 @@ def _nothing(name: str = "", value: Value = None) -> Rows:
     return Rows((name,) if name else (), rows, StatementMeta(0.0, 0, 0, False, 0, 0, 0))
 
 
-def _timeout_of(session: Session, timeout: float | None) -> float:
-    return session._seconds if timeout is None else timeout  # pyright: ignore[reportPrivateUsage]
+def _timeout_of(session: Session, timeout: float) -> float:
+    return session._seconds if timeout is _DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]
 
 
 def connect(
@@ -690,7 +693,7 @@ def connect(
     region: str | None = None,
     create: bool = False,
     consistency: str = FIRST_UNCONSTRAINED,
-    timeout: float | None = None,
+    timeout: float = _DEFAULT_TIMEOUT,
     seen: Seen | None = None,
     isolation_level: str | None = "",
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,

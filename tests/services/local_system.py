@@ -210,7 +210,10 @@ class LocalSystem:
         async with asyncio.timeout(seconds):
             while True:
                 try:
-                    return await (await self._connection(actor)).call(message, seconds)
+                    reply = await (await self._connection(actor)).ask(message, seconds)
+                    if isinstance(reply, Failure) and reply != NEEDS_WRITER:
+                        raise from_failure(reply)
+                    return reply
                 except Unreachable:
                     await asyncio.sleep(0.02)
                 except Error as error:

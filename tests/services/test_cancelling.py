@@ -125,9 +125,7 @@ def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, sh
     run(tmp_path, scenario)
 
 
-def test_what_nobody_knows_of_who_may_not_write_runs_beside_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some steps of SQLite's take for ever, and nothing interrupts them: `instr` of long texts."""
     runs, texts = PrimaryFile.run, list[str]()
 
@@ -144,6 +142,7 @@ def test_what_nobody_knows_of_who_may_not_write_runs_beside_writes(
             reader = Conversation(target, None, may_write=may_write)
             asked = await reader.ask([Group((Statement(f"SELECT {may_write:d} AS a"),))])
             assert asked.answer.results[0].rows == [(may_write,)]
-        assert texts[-1] == "SELECT 1 AS a"
+        assert texts
+        assert not [sql for sql in texts if sql.startswith("SELECT")]
 
     run(tmp_path, scenario)

@@ -178,11 +178,11 @@ def _slow_down_queries(seed: int) -> None:
 _find, _read = NearCopy.find, NearCopy.read
 
 
-def _found(place: Path) -> NearCopy | None:
+def _found(place: Path, config: Any) -> NearCopy | None:
     """A copy on any node, for a program that runs on one: as if both were there."""
     for node in place.parents:
         for other in node.parent.glob("node-*") if node.name.startswith("node-") else ():
-            if copy := _find(other / place.relative_to(node)):
+            if copy := _find(other / place.relative_to(node), config):
                 return copy
     return None
 

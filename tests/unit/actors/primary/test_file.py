@@ -108,10 +108,11 @@ def test_once_all_is_confirmed_the_file_alone_holds_it_and_the_record_says_so(
 
 def test_the_wal_begins_anew_after_a_checkpoint(copy: Copy) -> None:
     for _ in range(3):
-        grown = [copy.file.run(_insert(), 5.0).wal_bytes for _ in range(5)]
+        grown = [copy.file.run(_insert(), 5.0) and copy.file.wal_bytes for _ in range(5)]
         assert grown == sorted(grown)
         assert copy.file.checkpoint(copy.writer.tail) == 0
-        assert copy.file.run(_insert(), 5.0).wal_bytes <= grown[0]
+        copy.file.run(_insert(), 5.0)
+        assert copy.file.wal_bytes <= grown[0]
 
 
 def _insert() -> Query:

@@ -253,8 +253,7 @@ def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
 def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_arrived(
     copy: Copy, primary: Primary, monkeypatch: pytest.MonkeyPatch, inline: bool
 ) -> None:
-    query = Query(DATABASE, Mode.RUN, (Statement("SELECT max(rowid) FROM t"),), "", 10.0)
-    execute = Engine.execute
+    query, execute = COUNT, Engine.execute
 
     def late(engine: Engine, *arguments: Any, **options: Any) -> Execution:
         copy.apply(primary.entries[3])

@@ -523,7 +523,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
     assert database.writer.counters[0] == 50
 
 
-def test_what_takes_long_in_few_steps_is_noticed_among_others(
+def test_inline_read_with_few_slow_steps_leaves_the_loop(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A function of a long text is one step: the event loop was silent for seconds."""
@@ -534,10 +534,8 @@ def test_what_takes_long_in_few_steps_is_noticed_among_others(
     clock, database.writer.on_loop = itertools.count(), True
     with monkeypatch.context() as patch:
         patch.setattr(trace, "boottime", lambda: next(clock) / 100)
-        with pytest.raises(Apart):
-            database.writer.execute_together(
-                [query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))], 0.05
-            )
+        read = query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))
+        assert database.writer.execute(read, 60.0, patience=0.05).aside
 
 
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
