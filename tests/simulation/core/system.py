@@ -21,7 +21,7 @@ from raylite.actors.core.sending import Bounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import FOLLOWERS, REPLACE_SECONDS
+from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 DATABASE = "simulated"
@@ -54,7 +54,7 @@ class System:
         self._crowded_until = 0.0
         self._watchers: list[tuple[Moment, Callable[[Primary], None]]] = []
         self.sessions: list[Session] = []
-        self._replacing_at = -REPLACE_SECONDS
+        self._replacing_at = -3 * LEASE_SECONDS
         self._primaries = self._fresh = 0
         self._start_followers()
         self._keys = cores.keys(most=random.choice((3, 10, 1000)))
@@ -222,7 +222,7 @@ class System:
 
     def report_missing(self) -> None:
         """Replaces a primary that somebody misses, unless a quorum still gives it a lease."""
-        if self.world.now - self._replacing_at < REPLACE_SECONDS or self._is_leased():
+        if self.world.now - self._replacing_at < 3 * LEASE_SECONDS or self._is_leased():
             return
         self._replacing_at = self.world.now
         if self.newest.alive and self.world.chance(0.7):
