@@ -23,6 +23,11 @@ class HandOver:
         self._flow = machine.here.event()
         self._flow.set()
 
+    @property
+    def would_block(self) -> bool:
+        """Whether `put` would wait for the followers."""
+        return not self._flow.is_set()
+
     def put(self, made: Sequence[Made]) -> None:
         """New pieces, from the database's thread; it waits here while too much is unconfirmed."""
         self._made.append(made)

@@ -37,6 +37,7 @@ class Transaction:
         first: The first query, as `raylite queries` shows it.
         request: The newest request.
         ends_at: When the transaction times out. The clock starts when the transaction gets the writer.
+        is_small: Whether the transaction has run only a few point statements, so that its commit is short too.
         reason: Why the transaction ended or must end, or "".
     """
 
@@ -46,6 +47,7 @@ class Transaction:
         self.ends_at = math.inf
         self.timer: asyncio.TimerHandle | None = None
         self.reason = ""
+        self.is_small = True
 
 
 _GROUP_MODES: Final = (Mode.RUN, Mode.BATCH)

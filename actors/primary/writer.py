@@ -291,12 +291,32 @@ class Writer:
                 return request.job(file, deadline - boottime(), refusal)
             if query.mode is Mode.SETTLE:
                 return file.settle(query)
-            return file.run(query, deadline - boottime(), refusal)
+            ran = file.run(query, deadline - boottime(), refusal)
+            if not inline and ran.execution.error is None:
+                file.engine.learn_plan(query)
+            return ran
 
-        self._start((request,), run, partial(self._request_ended, request, wal_refusal))
+        inline = self._is_short(request) and self._workers.may_block_loop and not self._hand_over.would_block
+        self._start((request,), run, partial(self._request_ended, request, wal_refusal), inline=inline)
+
+    def _is_short(self, request: WriteRequest) -> bool:
+        """Return whether a request is certain to be short, so that it needs no thread."""
+        query, transaction = request.query, request.transaction
+        if transaction is None:
+            return self._file.engine.is_point_query(query)
+        if query.mode is Mode.COMMIT:
+            return transaction.is_small
+        is_point = self._file.engine.is_point_query(query)
+        transaction.is_small = transaction.is_small and is_point and query.step < limits.TOGETHER_QUERIES
+        return is_point
 
     def _start(
-        self, requests: Sequence[WriteRequest], function: Callable[[], T], ended: Callable[[Job[T]], None]
+        self,
+        requests: Sequence[WriteRequest],
+        function: Callable[[], T],
+        ended: Callable[[Job[T]], None],
+        *,
+        inline: bool = False,
     ) -> None:
         def done(job: Job[T]) -> None:
             self._running = None
@@ -311,7 +331,10 @@ class Writer:
         self._running = requests
         for request in requests:
             request.apply(Transition.START)
-        self._workers.start(function, done, self._watch, wait=True)
+        if inline:
+            self._workers.run_inline(function, done)
+        else:
+            self._workers.start(function, done, self._watch, wait=True)
 
     def _request_ended(self, request: WriteRequest, wal_refusal: Error | None, job: Job[Ran]) -> None:
         try:

@@ -29,6 +29,7 @@ from raylite.actors.sqlite.errors import CAUGHT, translate
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, RELEASE, ROLLBACK_TO, SAVEPOINT, InternalSql
+from raylite.actors.sqlite.point_statements import PointStatements
 from raylite.actors.sqlite.pragmas import is_on
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
@@ -97,6 +98,7 @@ class Engine:
             if not guest:  # a guest forwards queries that need them to its replica
                 add_functions(self._connection)
             self._internal = InternalSql(self._connection, self._authorizer)
+            self._points = PointStatements(self._internal)
             self._trace = Tracer(
                 self._connection,
                 self._authorizer,
@@ -258,6 +260,19 @@ class Engine:
             executions.append(Execution([one.result(size) for one in done], wrote))
         self._commits.release(executions)
         return executions
+
+    def is_point_query(self, query: Query) -> bool:
+        """Return whether the query is one statement that cannot take long. See `PointStatements`."""
+        return self._has_usual_plan(query) and self._points.contains(query.statements[0])
+
+    def learn_plan(self, query: Query) -> None:
+        """Record for `is_point_query` that the query has just run without an error."""
+        if self._has_usual_plan(query):
+            self._points.learn(query.statements[0])
+
+    def _has_usual_plan(self, query: Query) -> bool:
+        """PRAGMA settings change the programs that SQLite compiles."""
+        return query.mode is Mode.RUN and len(query.statements) == 1 and not self._has_settings
 
     @property
     def counters(self) -> tuple[int, int, int]:

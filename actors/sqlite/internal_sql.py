@@ -23,8 +23,11 @@ RELEASE: Final = f"RELEASE s_{_SECRET}"
 ROLLBACK_TO: Final = f"ROLLBACK TO s_{_SECRET}"
 PAGE_COUNT: Final = f"PRAGMA page_count -- {_SECRET}"
 FREELIST_COUNT: Final = f"PRAGMA freelist_count -- {_SECRET}"
+SCHEMA_VERSION: Final = f"PRAGMA schema_version -- {_SECRET}"
 _SCHEMA: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_SECRET}"
-_CACHEABLE: Final = frozenset((BEGIN, COMMIT, SAVEPOINT, RELEASE, PAGE_COUNT, FREELIST_COUNT, _SCHEMA))
+_CACHEABLE: Final = frozenset(
+    (BEGIN, COMMIT, SAVEPOINT, RELEASE, PAGE_COUNT, FREELIST_COUNT, SCHEMA_VERSION, _SCHEMA)
+)
 
 
 class InternalSql:
@@ -53,6 +56,16 @@ class InternalSql:
             except apsw.InterruptError:
                 continue
         return self.once(sql)
+
+    def opcodes(self, sql: str, params: Row) -> list[str]:
+        """Return the opcodes of a statement that has already passed the authorizer, without running it."""
+        self._authorizer.own = True
+        try:
+            return [
+                str(row[1]) for row in self._connection.execute(f"EXPLAIN {sql}", params, can_cache=False)
+            ]
+        finally:
+            self._authorizer.own = False
 
     def read_schema(self) -> None:
         """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""

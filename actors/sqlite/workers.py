@@ -119,6 +119,13 @@ class Workers:
         elif watch is not None and self._timer is None:
             self._timer = self._loop.call_later(_WATCH_SECONDS, self._watch)
 
+    def run_inline(self, function: Callable[[], T], done: Callable[[Job[T]], None]) -> None:
+        """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
+        job, began = Job(function, done, None), boottime()
+        job.run()
+        self.blocked_loop(boottime() - began)
+        done(job)
+
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run `function` on a thread and return a future of its result."""
         future: asyncio.Future[T] = self._loop.create_future()

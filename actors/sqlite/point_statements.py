@@ -1,0 +1,71 @@
+"""Recognizes point statements, whose SQLite program has no loop, trigger or function call.
+
+Such a statement touches a fixed number of rows whatever its parameters are. It can therefore run on the event loop
+although it cannot be restarted: interrupting a write would roll back the whole transaction.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.authorizer import keeps_compiled
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
+from raylite.policies import limits
+from raylite.policies.lru import SqlCache
+from raylite.policies.query import Statement
+from raylite.policies.validation import is_small
+
+_UNBOUNDED_OPCODE: Final = re.compile(
+    r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
+)
+_SQL_CHARACTERS: Final = 1000
+
+
+class _Plan(enum.Enum):
+    RAN_ONCE = enum.auto()
+    POINT = enum.auto()
+    OTHER = enum.auto()
+
+
+class PointStatements:
+    """The point statements of one connection. Only the thread that is using the connection may call these methods."""
+
+    def __init__(self, internal: InternalSql) -> None:
+        self._internal = internal
+        self._plans: SqlCache[_Plan] = SqlCache(limits.REMEMBERED_TEXTS)
+        self._schema_version = -1
+
+    def contains(self, statement: Statement) -> bool:
+        """Return whether the statement is known to be a point statement under the current schema."""
+        if self._plans.get(statement.sql) is not _Plan.POINT or not is_small(statement.params):
+            return False
+        try:
+            return not self._forget_old_schema()
+        except apsw.Error:  # running the statement will report it
+            return False
+
+    def learn(self, statement: Statement) -> None:
+        """Record a successful run. The program is inspected after the second run, so one-off SQL costs nothing."""
+        sql = statement.sql
+        plan = self._plans.get(sql)
+        if plan is None:
+            if len(sql) <= _SQL_CHARACTERS and keeps_compiled(sql):
+                self._plans.put(sql, _Plan.RAN_ONCE)
+        elif plan is _Plan.RAN_ONCE:
+            try:
+                self._forget_old_schema()
+                opcodes = self._internal.opcodes(sql, statement.params)
+            except apsw.Error:
+                return
+            self._plans.put(sql, _Plan.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _Plan.POINT)
+
+    def _forget_old_schema(self) -> bool:
+        version = self._internal.number(SCHEMA_VERSION)
+        if version == self._schema_version:
+            return False
+        self._plans, self._schema_version = SqlCache(limits.REMEMBERED_TEXTS), version
+        return True

@@ -1,0 +1,76 @@
+"""Which statements may run on the writer's event loop."""
+
+from contextlib import closing
+
+import apsw
+import pytest
+
+from raylite.actors.sqlite.engine import Engine
+from raylite.policies.query import Mode, Query, Statement
+
+SCHEMA = """
+CREATE TABLE t (id INTEGER PRIMARY KEY, name, n);
+CREATE UNIQUE INDEX names ON t (name);
+CREATE TABLE parent (id INTEGER PRIMARY KEY);
+CREATE TABLE child (parent REFERENCES parent);
+CREATE VIRTUAL TABLE words USING fts5 (word);
+"""
+
+
+@pytest.fixture
+def engine(tmp_path):
+    path = str(tmp_path / "db")
+    with closing(apsw.Connection(path)) as connection:
+        list(connection.execute(f"PRAGMA journal_mode=WAL; {SCHEMA}"))
+    with closing(Engine.writer(path)) as writer:
+        yield writer
+
+
+def run(engine, sql, *params, times=2):
+    query = Query("", Mode.RUN, (Statement(sql, params),), "", 5.0)
+    for _ in range(times):
+        assert engine.execute(query, 5.0).error is None
+        engine.learn_plan(query)
+    return query
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_point"),
+    [
+        ("SELECT n FROM t WHERE id = ?", True),
+        ("INSERT INTO t (n) VALUES (?)", True),
+        ("UPDATE t SET n = n + 1 WHERE id = ?", True),
+        ("DELETE FROM t WHERE name = ?", True),
+        ("UPDATE t SET n = 1 WHERE n = ?", False),
+        ("DELETE FROM t WHERE id > ?", False),
+        ("DELETE FROM parent WHERE id = ?", False),
+        ("SELECT (SELECT count(*) FROM t), ?", False),
+        ("UPDATE t SET n = instr(name, ?) WHERE id = 1", False),
+        ("INSERT INTO words VALUES (?)", False),
+        ("WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT i FROM n", False),
+    ],
+)
+def test_only_programs_without_loops_are_point_statements(engine, sql, is_point):
+    assert engine.is_point_query(run(engine, sql, 1)) is is_point
+
+
+@pytest.mark.parametrize(
+    "change", ["DROP INDEX names", "CREATE TRIGGER x AFTER DELETE ON t BEGIN SELECT 1; END"]
+)
+def test_schema_change_ends_the_verdict(engine, change):
+    sql = "DELETE FROM t WHERE name = ?"
+    query = run(engine, sql, 1)
+    run(engine, change, times=1)
+    assert not engine.is_point_query(query)
+    assert not engine.is_point_query(run(engine, sql, 1))
+
+
+def test_large_parameter_needs_a_thread(engine):
+    sql = "INSERT INTO t (n) VALUES (?)"
+    run(engine, sql, 1)
+    assert not engine.is_point_query(run(engine, sql, bytes(1 << 20)))
+
+
+def test_inspecting_a_write_does_not_run_it(engine):
+    run(engine, "INSERT INTO t (n) VALUES (?)", 1, times=3)
+    assert engine.execute(run(engine, "SELECT count(*) FROM t"), 5.0).results[0].rows == [(3,)]
