@@ -29,6 +29,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.router.client.sync import Database, Transaction
+from raylite.router.query.router import Router
 
 
 @pytest.fixture
@@ -139,11 +140,21 @@ def test_what_is_over_takes_no_more(shop: Database) -> None:
     assert left(shop) == 4
 
 
-def test_one_that_asks_nothing_sends_nothing(shop: Database) -> None:
+def test_empty_transaction_sends_no_request(shop: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent, begin = list[Mode](), Router.begin
+
+    def recorded(router: Router, query: Query, *options: Any) -> Any:
+        sent.append(query.mode)
+        return begin(router, query, *options)
+
+    monkeypatch.setattr(Router, "begin", recorded)
     with shop.transaction():
         pass
     with shop.transaction() as tx:
         tx.rollback()
+    with shop.transaction() as tx:
+        tx.prepare("SELECT 1").all()
+    assert sent == [Mode.RUN, Mode.COMMIT]
 
 
 def test_transactions_of_many_run_one_after_the_other(shop: Database, served: PythonSystem) -> None:
