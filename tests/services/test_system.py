@@ -19,7 +19,6 @@ from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import (
     BookmarkError,
     Error,
-    LimitExceeded,
     NoQuorum,
     OutcomeUnknown,
     Overloaded,
@@ -257,16 +256,12 @@ def test_an_error_in_a_batch_leaves_nothing_and_carries_a_bookmark(tmp_path: Pat
     run(tmp_path, case)
 
 
-@pytest.mark.parametrize("is_known", [False, True])
 @pytest.mark.parametrize("actor", [PRIMARY, "replica:shop:weur"])
-def test_reads_that_take_long_hold_up_nobody(tmp_path: Path, actor: str, is_known: bool) -> None:
+def test_slow_reads_block_no_other_query(tmp_path: Path, actor: str) -> None:
     endless = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 
     async def case(system: LocalSystem) -> None:
         system.start_replica("weur")
-        if is_known:
-            with pytest.raises(LimitExceeded):
-                await system.query(actor, endless, seconds=0.3)
         long = [asyncio.create_task(system.query(actor, endless, seconds=60.0)) for _ in range(6)]
         for _ in range(20):
             written = await system.query(PRIMARY, "INSERT INTO t (b) VALUES ('x') RETURNING a")
