@@ -30,7 +30,7 @@ class Drill:
     """Now and then restores the database from cold storage alone and compares the two: that a restore works is known
     only once it was done.
 
-    One reign's drill goes on from the last one's. note: the file in which the last one is kept; clock: the wall's.
+    The schedule survives a failover, because the file `note` records the last test. `clock` is the wall clock.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[Verified]], note: Path, clock: Clock) -> None:
@@ -69,7 +69,7 @@ class Drill:
                 self._failures += 1
 
     async def passed(self, found: Verified) -> None:
-        """It was verified, whoever asked for that."""
+        """Record the result of a scheduled or manual verification."""
         await self._keep(_Note(self._clock(), found))
         self._failed, self._failures = "", 0
 

@@ -14,9 +14,9 @@ from raylite.policies.errors import Error, Unreachable
 
 
 async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: str, seconds: float) -> None:
-    """What a primary does: whenever nobody has used it for so long, it says so to the registry. For ever.
+    """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
 
-    Not at once: whoever woke it may take a while to find it, and it must not sleep again by then.
+    The first check is delayed, so that the client that woke the database has time to connect.
     """
     await asyncio.sleep(limits.WOKEN_SECONDS)
     while True:

@@ -63,7 +63,7 @@ class Outbox:
         self._draining = False
 
     async def _load(self, ship: Ship) -> list[bytes] | None:
-        """The bytes of its pieces; None if the window has forgotten one, or the WAL that had it has begun anew."""
+        """Load the message's pieces. Return None if one has left the window or its WAL has restarted."""
         pieces: list[bytes] = []
         for ordinal in range(ship.first, ship.end):
             if ordinal < self._window.first:

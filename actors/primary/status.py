@@ -15,7 +15,7 @@ from raylite.policies.status import BLOCKED, ActorStatus, Work
 def primary_status(
     name: str,
     region: str,
-    reign: PrimaryCore | None,
+    core: PrimaryCore | None,
     wal_bytes: int,
     uploads: UploadState | None,
     verified_seconds: float | None,
@@ -23,23 +23,26 @@ def primary_status(
     idle_seconds: float,
     work: Work,
 ) -> ActorStatus:
-    """How a primary is. reign: None before it has claimed its directory; uploads: None without cold storage; more:
-    other problems, "" for none."""
-    leader = reign.leader if reign else None
+    """Return a primary's status.
+
+    `core` is None until the primary has locked its directory, and `uploads` is None without cold storage. `more` lists
+    other problems; empty strings are ignored.
+    """
+    leader = core.leader if core else None
     knows = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
-    problems = [*_problems(reign, boottime()), *more, uploads.problem if uploads else ""]
+    problems = [*_problems(core, boottime()), *more, uploads.problem if uploads else ""]
     return ActorStatus(
         name,
         "primary",
         region,
         os.getpid(),
-        _state(reign),
-        reign.epoch if reign else 0,
+        _state(core),
+        core.epoch if core else 0,
         str(leader.confirmed) if leader else "",
         None,
         wal_bytes,
         answering=leader.voters.answering(boottime()) if leader else 0,
-        needed=majority(len(reign.members.current)) if reign else 0,
+        needed=majority(len(core.members.current)) if core else 0,
         problems=tuple(one for one in problems if one),
         cold=uploads.held if uploads else "",
         verified_seconds=verified_seconds,
