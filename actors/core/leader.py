@@ -68,7 +68,7 @@ class Membership:
         which is none if the members stay who they are.
         """
         under_way = self._voters.members.following or self._proposed is not None
-        if under_way or not self._confirmation.reigns:
+        if under_way or not self._confirmation.has_committed_in_epoch:
             return []
         self.target = following if following != self._voters.members.current else ()
         self._voters.drop_former(following)
@@ -84,7 +84,7 @@ class Membership:
 
     def name_again(self) -> list[Propose]:
         """A member missed the founding of its log, and knows no members: one entry of the reign names them to all."""
-        if self._is_named or self._proposed is not None or not self._confirmation.reigns:
+        if self._is_named or self._proposed is not None or not self._confirmation.has_committed_in_epoch:
             return []
         return self._propose(self._voters.members)
 

@@ -137,7 +137,7 @@ class Confirmation:
         return True
 
     @property
-    def reigns(self) -> bool:
+    def has_committed_in_epoch(self) -> bool:
         """Whether an entry of the leader's own epoch is committed."""
         return self.ordinal > 0
 
