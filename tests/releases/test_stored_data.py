@@ -41,7 +41,10 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
         for moment in expected["moments"]:
             database = found[moment["name"]]
             session = database.with_session(moment["bookmark"])
-            assert await session.prepare(READ).raw() == rows_of(expected["sql"][moment["name"]])
+            # A replica may still lag behind the primary, but not behind the bookmark. Rows were only ever added.
+            rows, newest = await session.prepare(READ).raw(), rows_of(expected["sql"][moment["name"]])
+            assert len(rows) >= len(rows_of(moment["sql"]))
+            assert rows == newest[: len(rows)]
             for past in (await database.at(moment["bookmark"]), await database.at(moment["time"])):
                 assert await past.prepare(READ).raw() == rows_of(moment["sql"])
         tokens = {one.scope.value: one for one in await world.ask("tokens")}
