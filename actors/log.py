@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from raylite.policies import limits
+from raylite.policies.errors import Error
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
@@ -66,6 +67,14 @@ def note(event: Event) -> None:
     """Writes the event's line; what is wrong is a warning."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
     _EVENTS.log(level, msgspec.json.encode(event).decode())
+
+
+def failure(actor: str, error: BaseException) -> None:
+    """Log the fault that ends a guest. A fault that is not one of raylite's errors is logged with its traceback."""
+    event = Event(
+        "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)
+    )
+    _EVENTS.warning(msgspec.json.encode(event).decode(), exc_info=None if isinstance(error, Error) else error)
 
 
 def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:

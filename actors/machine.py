@@ -11,9 +11,11 @@ import fcntl
 import os
 import queue
 import random
+import resource
 import secrets
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -102,6 +104,11 @@ class Machine:
             pass
         dialled.close()
         return None
+
+    def descriptors(self) -> int:
+        """Return how many file descriptors this process may have open."""
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
     def random(self) -> float:
         """From 0 to 1."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -14,6 +15,7 @@ from raylite.actors.metrics import Metric, measured
 from raylite.actors.registry_client import Registrar
 from raylite.actors.responses import Responder
 from raylite.actors.sqlite.cancellation import cancel
+from raylite.actors.sqlite.shared import SharedSqlite
 from raylite.actors.stream.codec import (
     Payload,
     decode_payload,
@@ -98,8 +100,19 @@ class Surroundings(Protocol):
         ...
 
     def crash(self, error: BaseException) -> None:
-        """Terminate this process immediately after a fault. The actor is restarted."""
+        """End the actor after a fault, and have it restarted.
+
+        An actor with its own process never returns from this call. Any other actor is fenced before the call returns.
+        """
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class Hosting:
+    """What a guest shares with the other guests of its host."""
+
+    host: Service
+    sqlite: SharedSqlite
 
 
 class Service:
@@ -107,12 +120,22 @@ class Service:
 
     Attributes:
         served: Builds query responses and keeps their statistics.
+        hosting: The host's resources if this service is a guest, otherwise None.
+        is_fenced: Whether `fence` was called.
     """
 
     def __init__(
-        self, name: str, region: str, settings: Settings, around: Surroundings, *, primary: bool = False
+        self,
+        name: str,
+        region: str,
+        settings: Settings,
+        around: Surroundings,
+        *,
+        primary: bool = False,
+        hosting: Hosting | None = None,
     ) -> None:
         self.name, self.region, self.settings, self.around = name, region, settings, around
+        self.hosting, self.is_fenced = hosting, False
         self.served = Responder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
@@ -123,7 +146,8 @@ class Service:
         self._is_stopping = False
         self._server = asyncio.get_running_loop().create_task(self._listen())
         self._server.add_done_callback(self._finished)
-        self.hold(self._report_periodically())
+        if hosting is None:
+            self.hold(self._report_periodically())
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"
@@ -161,6 +185,10 @@ class Service:
     ) -> Payload | Awaitable[Payload | None] | None:
         """Return the response to a request, or an awaitable of it. Raise an `Error` to reject the request."""
         raise TypeError(f"{type(self).__name__} does not accept requests")
+
+    def find_guest(self, actor: str) -> Service | None:
+        """Return the guest that serves the connections for this name, if this service is its host."""
+        return None
 
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
         """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
@@ -235,8 +263,16 @@ class Service:
         """Crash after a short delay, so that pending responses are sent first."""
         asyncio.get_running_loop().call_later(limits.LAST_WORDS_SECONDS, self.around.crash, error)
 
+    def fence(self) -> None:
+        """Stop serving at once, as the end of the process would. Safe to repeat, and to call from any callback.
+
+        The service then sends no result and starts no work. It keeps its files and their locks until `stop`.
+        """
+        self.is_fenced = True
+
     async def stop(self) -> None:
         """Stop the background tasks, then the server. Subclasses close their files afterwards."""
+        self.fence()
         self._is_stopping = True
         for task in (*self._tasks,):
             task.cancel()

@@ -19,19 +19,21 @@ class Fork(msgspec.Struct, frozen=True):
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """Where one actor that answers queries runs."""
+    """Where a primary or replica runs. `host` is the host's name, or "" for a dedicated actor."""
 
     actor: str
     region: str
+    host: str = ""
 
 
 class RouteEntry(msgspec.Struct, frozen=True):
-    """How to reach one database."""
+    """How to reach one database. `on_demand` lists the regions whose replicas start at the first session read."""
 
     database_id: str
     name: str
     primary: Placement
     replicas: tuple[Placement, ...]
+    on_demand: tuple[str, ...] = ()
 
 
 class DatabaseEntry(msgspec.Struct, frozen=True):
@@ -40,7 +42,8 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     members: first members of its relay, None while it is being made; region: of its primary; replicas: regions
     that have one; replication: "auto", "disabled" or a comma-separated list of regions; created_us: wall clock; fork:
     of what it is one, if it is; asleep: it has no actors until somebody asks for it; rebuilt: as what it was rebuilt
-    last from cold storage alone, if it was.
+    last from cold storage alone, if it was. placement: the `PlacementMode` that was set for it; hosts: the host of each
+    primary or replica that is a guest, by actor name; on_demand: those of `replicas` that have not started.
     """
 
     database_id: str
@@ -53,14 +56,28 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     fork: Fork | None = None
     asleep: bool = False
     rebuilt: Rebuilt | None = None
+    placement: str = "auto"
+    hosts: dict[str, str] = {}
+    on_demand: tuple[str, ...] = ()
 
     @property
     def route(self) -> RouteEntry:
         """How to reach it while it is awake."""
-        replicas = tuple(Placement(replica_name(self.name, region), region) for region in self.replicas)
-        return RouteEntry(
-            self.database_id, self.name, Placement(primary_name(self.name), self.region), replicas
-        )
+
+        def placed(actor: str, region: str) -> Placement:
+            return Placement(actor, region, self.hosts.get(actor, ""))
+
+        started = (region for region in self.replicas if region not in self.on_demand)
+        replicas = tuple(placed(replica_name(self.name, region), region) for region in started)
+        primary = placed(primary_name(self.name), self.region)
+        return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand)
+
+
+class DatabasePage(msgspec.Struct, frozen=True):
+    """Some databases in the order of their names. `total` counts all that match, on every page."""
+
+    entries: tuple[DatabaseEntry, ...]
+    total: int
 
 
 class RoutingTable(msgspec.Struct, frozen=True):

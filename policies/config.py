@@ -10,6 +10,7 @@ import msgspec
 from raylite.policies.errors import NotAllowed, ParameterError
 
 _DAY_SECONDS = 86_400
+PLACEMENTS = ("auto", "dedicated", "shared")
 
 
 class Range(NamedTuple):
@@ -33,6 +34,10 @@ RANGES = {
     "result_bytes": Range(1 << 10, 256 << 20),
     # A lease must outlast several heartbeats, and a takeover must fit in `limits.START_SECONDS`.
     "lease_seconds": Range(2, 30),
+    "dedicated_per_node": Range(0, 1000),
+    "hosts_per_node": Range(1, 64),
+    # A full garbage collection of a larger host could outlast a lease.
+    "host_capacity": Range(4, 2000),
 }
 
 
@@ -62,6 +67,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum size of the rows that one query or batch returns."""
     lease_seconds: float = 2.0
     """Length of a primary's lease. A new primary cannot take over from a hung one until the lease expires."""
+    placement: str = "auto"
+    """Where databases run, unless a database has its own placement: `dedicated` in their own actors, `shared` in
+    hosts, or `auto` in either."""
+    dedicated_per_node: int = 4
+    """Number of databases per node that `auto` placement runs in their own actors. Further databases run in hosts."""
+    hosts_per_node: int = 2
+    """Maximum number of hosts per node and region. Hosts start when they are needed."""
+    host_capacity: int = 1000
+    """Maximum number of primaries and replicas in one host. A full host hibernates idle databases."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
@@ -75,8 +89,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 def check_setting(name: str, value: object) -> None:
     """Raise `ParameterError` unless `name` is a setting and `value` is within its range."""
+    if name == "placement":
+        if value not in PLACEMENTS:
+            raise ParameterError(f"{value!r} is not a placement", "Use auto, dedicated or shared.")
+        return
     if name not in RANGES:
-        raise ParameterError(f"{name!r} is not a setting", f"The settings are {', '.join(RANGES)}.")
+        names = ", ".join(Config.__struct_fields__)
+        raise ParameterError(f"{name!r} is not a setting", f"The settings are {names}.")
     minimum, maximum = RANGES[name]
     is_time = name.endswith("_seconds")
     is_allowed_type = not isinstance(value, bool) and (is_time or isinstance(value, int))

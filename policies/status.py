@@ -112,13 +112,15 @@ class Overview(msgspec.Struct, frozen=True):
     actors: names of all that should live; tolerated_nodes: how many nodes may be lost, whichever they are, without
     losing an acknowledged write or the quorum of any database; asleep: databases that have no actors now. What
     followers hold of those is taken from the catalogue. crowded: whether some database's followers share a node though
-    others could take their places on nodes that have fewer, see `Registry.crowded`.
+    others could take their places on nodes that have fewer, see `Registry.crowded`. hosted: awake databases whose
+    primaries are guests; `actors` names their hosts instead of them.
     """
 
     actors: tuple[str, ...]
     tolerated_nodes: int
     asleep: int = 0
     crowded: bool = False
+    hosted: int = 0
 
 
 class CopyCheck(msgspec.Struct, frozen=True):

@@ -106,11 +106,27 @@ class RegistryPlan(msgspec.Struct, frozen=True):
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):
-    """Which database, and where. members: its first ones; directory: of this primary's files, within its node's."""
+    """What a primary is started with.
+
+    Attributes:
+        members: The followers to contact first.
+        directory: The primary's directory, relative to its node's data directory.
+        lock_seconds: How long to wait for a predecessor on this node to release the directory, if longer than a lease.
+    """
 
     database_id: str
     database: str
     members: Members
+    region: str
+    directory: str
+    lock_seconds: float = 0.0
+
+
+class ReplicaConfig(msgspec.Struct, frozen=True):
+    """What a replica is started with. `directory` is relative to its node's data directory."""
+
+    database_id: str
+    database: str
     region: str
     directory: str
 

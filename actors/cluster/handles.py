@@ -7,16 +7,17 @@ import contextlib
 import os
 import sys
 import traceback
-from collections.abc import Generator, Sequence
-from functools import partial
+from collections.abc import Callable, Generator, Sequence
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
 from raylite.actors.cluster import compatibility, nodes
+from raylite.actors.cluster.locations import Locations, through_host
 from raylite.actors.cluster.ray_actors import actor as actor_of
 from raylite.actors.cluster.ray_actors import (
     asked,
@@ -30,25 +31,29 @@ from raylite.actors.cluster.ray_actors import (
     off_node,
     on_compatible_nodes,
     on_node,
+    preferring,
     set_gauge,
 )
 from raylite.actors.cluster.survey import followers_of
 from raylite.actors.core import messages as m
 from raylite.actors.executor import DaemonExecutor, to_daemon_thread
 from raylite.actors.follower.follower import Follower
+from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
 from raylite.actors.registry.supervision import PROBE_SECONDS, replace_if_hung
 from raylite.actors.registry_client import Registrar, RegistryClient
-from raylite.actors.replica.replica import Replica, ReplicaConfig
+from raylite.actors.replica.replica import Replica
+from raylite.actors.rpc import NOT_RUNNING, remote
 from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, OutcomeUnknown, Unreachable
+from raylite.policies.hosting import HOST_PREFIX, GuestBookmarks
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import (
@@ -59,6 +64,7 @@ from raylite.policies.system import (
     Node,
     PrimaryConfig,
     RegistryPlan,
+    ReplicaConfig,
     Settings,
     Site,
     copy_directory,
@@ -70,19 +76,28 @@ from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
+T = TypeVar("T")
+
 
 async def call(actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS) -> Any:
-    """What a method of a named actor returns; raises its `Error`, or `Unreachable`.
+    """Call a method of a named actor or guest. Raise the method's `Error`, or `Unreachable`.
 
-    The method may have run when it raises `Unreachable`. A registry that hangs is replaced meanwhile.
+    The method may have run when the call raises `Unreachable`.
     """
+    return await _locations.call(actor, method, *arguments, seconds=seconds)
+
+
+async def call_process(
+    actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+) -> Any:
+    """As `call`, for an actor that has its own process. A registry that hangs is replaced meanwhile."""
     try:
         async with asyncio.timeout(seconds):
             handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
             guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `_start_guarded`
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
-    except (ValueError, RayActorError) as error:
+    except RayActorError as error:
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
         raise Unreachable(actor_in_words(actor), reason) from error
     except TimeoutError as error:
@@ -91,6 +106,9 @@ async def call(actor: str, method: str, *arguments: object, seconds: float = lim
         ) from error
     except RayError as error:
         raise cause_of(error, actor) from error
+
+
+_locations = Locations(call_process)
 
 
 @contextlib.contextmanager
@@ -121,7 +139,7 @@ def _found(actor: str) -> Any:
     except ValueError:
         plan = nodes.recall() if actor == REGISTRY else None
         if plan is None:
-            raise
+            raise Unreachable(actor_in_words(actor), NOT_RUNNING) from None
         return start_registry(plan)
 
 
@@ -166,15 +184,32 @@ async def _revive(registry: Any) -> bool:
 class Calls:
     """Calls of actors by name. A simulation has others, and the rest of what follows in common."""
 
+    async def call_process(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """See `call_process`."""
+        return await call_process(actor, method, *arguments, seconds=seconds)
+
     async def call(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """See `call`."""
-        return await call(actor, method, *arguments, seconds=seconds)
+        """As `call_process`."""
+        return await self.call_process(actor, method, *arguments, seconds=seconds)
 
 
 class RaySurroundings(Calls):
     """The cluster around an actor or a driver."""
+
+    @cached_property
+    def locations(self) -> Locations:
+        """The hosts of the guests that this process has called."""
+        return Locations(self.call_process)
+
+    async def call(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """See `call`."""
+        return await self.locations.call(actor, method, *arguments, seconds=seconds)
 
     async def endpoint(self, actor: str) -> Endpoint:
         """Where the actor of this name listens now; raises `Unreachable`."""
@@ -239,10 +274,31 @@ class RayCluster(Calls):
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
+    def actor(
+        self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
+    ) -> T:
+        """See `Cluster.actor`."""
+        return remote(kind, through_host(self.call, host), name, seconds)
+
+    async def start_host(
+        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        """See `Cluster.start_host`."""
+        options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
+        actor = actor_of(Host, name, await asked(on_compatible_nodes, preferring(node, options)))
+        await asked(actor.remote, name, region, self._settings, RaySurroundings())
+
+    async def hosts(self) -> Sequence[str]:
+        """See `Cluster.hosts`."""
+        return await asked(named, HOST_PREFIX)
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
         """See `Cluster.start_primary`."""
         options = await asked(partial(in_region, strictly=strictly), config.region, self._settings, avoid)
-        actor = actor_of(Primary, primary_name(config.database), await asked(on_compatible_nodes, options))
+        options = await asked(on_compatible_nodes, preferring(node, options))
+        actor = actor_of(Primary, primary_name(config.database), options)
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def start_replica(
@@ -367,6 +423,10 @@ class RayStatuses(RaySurroundings):
         """See `Statuses.status`."""
         found: ActorStatus = await self.call(actor, "status", seconds=limits.STATUS_SECONDS)
         return found
+
+    async def bookmarks(self, host: str, source: str, version: int) -> GuestBookmarks:
+        """See `Statuses.bookmarks`."""
+        return await remote(Host, self.call, host, limits.STATUS_SECONDS).bookmarks(source, version)
 
     async def report_lost(self, actor: str) -> None:
         """See `Statuses.report_lost`."""

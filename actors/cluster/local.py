@@ -12,25 +12,30 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from raylite.actors import machine
 from raylite.actors.cluster import data_format
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
+from raylite.actors.cluster.locations import Locations
 from raylite.actors.cluster.system import cold_address
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
+from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
-from raylite.actors.replica.replica import Replica, ReplicaConfig
-from raylite.actors.service import actor_in_words
+from raylite.actors.replica.replica import Replica
+from raylite.actors.rpc import NOT_RUNNING
+from raylite.actors.service import Service, actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import checked_config
 from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
@@ -39,6 +44,7 @@ from raylite.policies.system import (
     ROUTING,
     Node,
     PrimaryConfig,
+    ReplicaConfig,
     Settings,
     Site,
     SystemRecord,
@@ -56,10 +62,12 @@ class LocalSystem:
 
     def __init__(self, path: Path) -> None:
         self._directory = DataDirectory(path)
-        self._makers: dict[str, Callable[[], Any]] = {}
+        self._makers: dict[str, Callable[[_Around], Any]] = {}
+        self._arounds: dict[str, _Around] = {}
         self._services: dict[str, Any] = {}
         self._ending: set[asyncio.Task[None]] = set()
         self._is_stopping = False
+        self._locations = Locations(self.call_process)
 
     async def start(self, overrides: Mapping[str, float] | None = None) -> Settings:
         """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
@@ -129,33 +137,41 @@ class LocalSystem:
     def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
         """Starts an actor unless there is one of that name."""
         if name not in self._services:
-            self._makers[name] = lambda: make(_Around(self, name))
-            self._services[name] = self._makers[name]()
+            self._makers[name], self._arounds[name] = make, _Around(self, name)
+            self._services[name] = make(self._arounds[name])
 
     def begin_routing(self) -> None:
         """The actor that tells routers of changes."""
         self.begin(ROUTING, Routing)
 
     async def end(self, name: str) -> None:
-        """Ends an actor for good."""
-        service = self._services.pop(name, None)
-        if service is not None:
-            await service.stop()
-
-    def leave(self, name: str) -> None:
-        """An actor ends itself for good."""
-        self._hold(self.end(name))
-
-    def crash(self, name: str, error: BaseException) -> None:
-        """Where each has a process of its own that would end, and begin anew."""
-        traceback.print_exception(error)
+        """Stop an actor, without a restart."""
         if name in self._services:
-            self._hold(self._restart(name))
+            await self._fence(name).stop()
 
-    async def _restart(self, name: str) -> None:
-        await self.end(name)
-        if not self._is_stopping and name not in self._services:  # the registry may have been quicker
-            self._services[name] = self._makers[name]()
+    def leave(self, name: str, around: _Around) -> None:
+        """Stop the actor that has these surroundings. A successor with the same name is left alone."""
+        if self._arounds.get(name) is around:
+            self._hold(self._fence(name).stop())
+
+    def crash(self, name: str, around: _Around, error: BaseException) -> None:
+        """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
+        if self._arounds.get(name) is around:
+            traceback.print_exception(error)
+            make = self._makers[name]
+            self._hold(self._restart(name, self._fence(name), make))
+
+    def _fence(self, name: str) -> Any:
+        service = self._services.pop(name)
+        del self._makers[name], self._arounds[name]
+        if isinstance(service, Service):
+            service.fence()
+        return service
+
+    async def _restart(self, name: str, service: Any, make: Callable[[_Around], Any]) -> None:
+        await service.stop()
+        if not self._is_stopping:
+            self.begin(name, make)
 
     def _hold(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -167,6 +183,11 @@ class LocalSystem:
         """The names of all primaries and replicas."""
         return [name for name in self._services if name.startswith(("primary:", "replica:"))]
 
+    @property
+    def hosts(self) -> list[str]:
+        """The names of all hosts."""
+        return [name for name in self._services if name.startswith(HOST_PREFIX)]
+
     def has(self, name: str) -> bool:
         """Whether there is such an actor."""
         return name in self._services
@@ -174,7 +195,13 @@ class LocalSystem:
     async def call(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """What the actor's method returns, as `handles.call`."""
+        """See `handles.call`."""
+        return await self._locations.call(actor, method, *arguments, seconds=seconds)
+
+    async def call_process(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """See `handles.call_process`."""
         work = self._answer(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):
@@ -189,7 +216,7 @@ class LocalSystem:
     async def _answer(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._services.get(actor)
         if service is None:
-            raise Unreachable(actor_in_words(actor), "the actor is not running")
+            raise Unreachable(actor_in_words(actor), NOT_RUNNING)
         try:
             return await getattr(service, method)(*arguments)
         except Error:
@@ -202,7 +229,7 @@ class LocalSystem:
     async def stop(self) -> None:
         """Ends all actors: who asks others first, followers last. Another process may own the directory then."""
         self._is_stopping = True
-        for name in [REGISTRY, *self.copies, ROUTING, *self._services]:
+        for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
             await self.end(name)
         await asyncio.gather(*self._ending, return_exceptions=True)
         self._directory.disown()
@@ -214,10 +241,10 @@ class _Around(RayStatuses):
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._name = system, name
 
-    async def call(
+    async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        return await self._system.call(actor, method, *arguments, seconds=seconds)
+        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
 
     def host(self) -> str:
         return "127.0.0.1"
@@ -232,13 +259,13 @@ class _Around(RayStatuses):
         """Nobody gathers them."""
 
     def leave(self) -> None:
-        self._system.leave(self._name)
+        self._system.leave(self._name, self)
 
     def exit(self) -> None:
-        self._system.leave(self._name)
+        self._system.leave(self._name, self)
 
     def crash(self, error: BaseException) -> None:
-        self._system.crash(self._name, error)
+        self._system.crash(self._name, self, error)
 
     async def keep_policy(self, policy: bytes) -> None:
         """The routing actor keeps it, and lives as long as the system."""
@@ -254,12 +281,24 @@ class _Cluster(RayCluster):
         super().__init__(settings)
         self._system = system
 
-    async def call(
+    async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        return await self._system.call(actor, method, *arguments, seconds=seconds)
+        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
+    async def start_host(
+        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
+        descriptors = machine.here.descriptors() // 2 // self._settings.config.hosts_per_node
+        self._system.begin(name, lambda around: Host(name, region, self._settings, around, descriptors))
+
+    async def hosts(self) -> Sequence[str]:
+        return self._system.hosts
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
         self._system.begin(
             primary_name(config.database), lambda around: Primary(config, self._settings, around)
         )

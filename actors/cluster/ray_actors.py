@@ -221,6 +221,14 @@ def in_region(region: str, settings: Settings, avoid: str, *, strictly: bool) ->
     return _selected([here | elsewhere, elsewhere if strictly else here, {}])
 
 
+def preferring(node: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Put one node ahead of the choices from `in_region`."""
+    if not node:
+        return options
+    choices = (options, *options.get("fallback_strategy", ()))
+    return _selected([{NODE_LABEL: node}, *(one.get("label_selector", {}) for one in choices)])
+
+
 def on_compatible_nodes(options: dict[str, Any]) -> dict[str, Any]:
     """Narrow the options from `off_node` or `in_region` to nodes with this version of raylite. Blocks."""
     excluded = incompatible_nodes()
@@ -228,6 +236,8 @@ def on_compatible_nodes(options: dict[str, Any]) -> dict[str, Any]:
         return options
 
     def narrowed(selector: dict[str, str]) -> dict[str, str]:
+        if not selector.get(NODE_LABEL, "!").startswith("!"):  # it names a node on which raylite runs already
+            return selector
         avoided = [selector[NODE_LABEL].removeprefix("!")] if NODE_LABEL in selector else []
         return selector | {NODE_LABEL: f"!in({','.join([*excluded, *avoided])})"}
 

@@ -174,6 +174,9 @@ class Archiving:
             state.held, state.waiting_bytes, state.waiting_seconds, self._problem
         )  # fmt: skip
 
+    def confirmed(self) -> None:
+        """Note that more entries are committed. This is called on the write path, so it must be cheap."""
+
     # What is asked of it
 
     async def flush(self, place: Bookmark) -> None:

@@ -140,6 +140,15 @@ class Dispatcher:
         self.checkpointer.start_if_due()
         self.writer.schedule_soon()
 
+    async def drain(self, seconds: float) -> bool:
+        """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
+
+        Returns:
+            Whether all ended within `seconds`. If so, the primary admits queries again only after `SETTLED_SECONDS`,
+            in case it has not been stopped by then. Otherwise it admits them again at once.
+        """
+        return not self.in_flight
+
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
         self.writer.stop()

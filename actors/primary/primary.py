@@ -33,7 +33,7 @@ from raylite.actors.primary.resolution import Resolution
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.writer import Writer
 from raylite.actors.registry_client import Registrar
-from raylite.actors.service import Service, Surroundings
+from raylite.actors.service import Hosting, Service, Surroundings
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
@@ -59,11 +59,13 @@ from raylite.policies.transfer import TransferRequest
 class Primary(PastMethods, Service):
     """One database's primary, from its start until it is fenced or stopped: one reign."""
 
-    def __init__(self, config: PrimaryConfig, settings: Settings, around: Surroundings) -> None:
+    def __init__(
+        self, config: PrimaryConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
+    ) -> None:
         self.config = config
-        super().__init__(self._actor_name(), config.region, settings, around, primary=True)
+        super().__init__(self._actor_name(), config.region, settings, around, primary=True, hosting=hosting)
         self._hand_over = HandOver(self._commit)
-        self._workers = Workers(config.database, around.crash)
+        self._workers = Workers(config.database, around.crash, hosting.sqlite if hosting else None)
         self._directory: Directory | None = None
         self.relay: Relay | None = None
         self._writer: EntryWriter | None = None
@@ -234,7 +236,7 @@ class Primary(PastMethods, Service):
         self._directory = await threads.run(
             Directory.claim_or_fresh,
             self.place(config.directory),
-            self.settings.config.lease_seconds,
+            max(config.lock_seconds, self.settings.config.lease_seconds),
             discard=Directory.release,
         )
         spool = await threads.run(Spool, self._directory.spool)
@@ -407,21 +409,41 @@ class Primary(PastMethods, Service):
             self._hand_over.regulate(self.relay.core.leader)
         if self._dispatcher is not None:
             self._dispatcher.confirmed()
+        if self.archiving is not None:
+            self.archiving.confirmed()
 
     def fenced(self, epoch: int) -> None:
         """Another primary reigns: this process goes, and does not come back by itself."""
         self._opening.never()
         self.around.leave()
 
-    async def stop(self) -> None:
-        """Ends the reign, gives the lease up, closes the copy."""
+    @property
+    def position(self) -> Bookmark | None:
+        """The newest committed entry, or None until the takeover has succeeded."""
+        return self.relay.core.confirmed if self.relay else None
+
+    async def drain(self, seconds: float) -> bool:
+        """Prepare for a move. See `Dispatcher.drain`. A primary that is not open has nothing to wait for."""
+        return self._dispatcher is None or await self._dispatcher.drain(seconds)
+
+    def fence(self) -> None:
+        """See `Service.fence`."""
+        self._hand_over.close()
+        self._opening.never()
+        self._accepts_queries = False
         if self._awaited_end is not None:
             self._awaited_end.cancel()
         if self.relay is not None:
             self.relay.stop()
-            await self.relay.release()
         if self._dispatcher is not None:
             self._dispatcher.stop()
+        super().fence()
+
+    async def stop(self) -> None:
+        """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
+        self.fence()
+        if self.relay is not None:
+            await self.relay.release()
         await super().stop()
         if self._transfers is not None:
             await self._transfers.stop()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeVar
 
 import msgspec
 
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Node, PrimaryConfig, Site
+
+T = TypeVar("T")
 
 
 class Whereabouts(msgspec.Struct, frozen=True):
@@ -33,10 +36,27 @@ class Survey(msgspec.Struct, frozen=True):
 class Cluster(Protocol):
     """Starting and ending actors by name. Every method ends in time, or raises an `Error`."""
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
+    def actor(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
+        """Return a typed stand-in for an actor, or for a guest of `host`. See `rpc.remote`."""
+        ...
+
+    async def start_host(
+        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        """Start a host on `node` if that node is alive, and otherwise as `start_primary` does."""
+        ...
+
+    async def hosts(self) -> Sequence[str]:
+        """Return the names of all hosts."""
+        ...
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
         """Start a primary in its region, elsewhere if there is no node; nothing if one of that name lives.
 
         avoid: a node that is better not used again; `strictly`: better another region than that node.
+        node: the node to use if it is alive.
         """
         ...
 
@@ -55,7 +75,7 @@ class Cluster(Protocol):
         ...
 
     async def copies(self) -> Sequence[str]:
-        """The names of all primaries and replicas that there are."""
+        """Return the names of all dedicated primaries and replicas."""
         ...
 
     async def whereabouts(self, actor: str) -> Whereabouts:
@@ -115,6 +135,10 @@ class Statuses(Protocol):
 
     async def status(self, actor: str) -> ActorStatus:
         """How this actor is; raises `Unreachable` if it does not say within a few seconds."""
+        ...
+
+    async def bookmarks(self, host: str, source: str, version: int) -> GuestBookmarks:
+        """See `Host.bookmarks`. Raises `Unreachable`."""
         ...
 
     async def report_lost(self, actor: str) -> None:

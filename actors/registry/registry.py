@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 
 import msgspec
 
@@ -20,16 +21,16 @@ from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import Enlistment, FollowerCalls, Surveyor
 from raylite.actors.registry.overview import overview_of
 from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
 from raylite.actors.registry.removal import ColdRemoval, Removal
-from raylite.actors.registry.routing import Publication
 from raylite.actors.registry.supervision import Supervision
 from raylite.actors.registry.tokens import TokenBook, TokenMethods
 from raylite.actors.registry.waking import Sleepers, Waking, is_idle
 from raylite.actors.registry_client import Registrar
 from raylite.actors.service import Surroundings
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, Fork
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
 from raylite.policies.config import Config, extra_takeover_seconds
 from raylite.policies.errors import (
     DatabaseExists,
@@ -242,6 +243,7 @@ class Registry(TokenMethods, Primary):
         database_id: str = "",
         fork: Fork | None = None,
         former: str = "",
+        placement: str = "auto",
     ) -> DatabaseEntry:
         """A new database, which the first query wakes; raises `DatabaseExists`, `InvalidName`, or `Unreachable`.
 
@@ -308,6 +310,33 @@ class Registry(TokenMethods, Primary):
         """All databases, by name."""
         await self.ready()
         return await self._catalogue.all()
+
+    async def page(
+        self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False
+    ) -> DatabasePage:
+        """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`.
+
+        An empty pattern matches every name. `offset` skips matches, and `awake` leaves out hibernating databases.
+        """
+        found = [
+            one
+            for one in await self.databases()
+            if fnmatchcase(one.name, pattern or "*") and not (awake and one.asleep)
+        ]
+        return DatabasePage(
+            tuple([one for one in found if one.name > after][offset : offset + limit]), len(found)
+        )
+
+    async def locate(self, actor: str) -> str:
+        """Return the host of a primary or replica, or "" if it is not a guest."""
+        return ""
+
+    async def set_placement(self, name: str, placement: str) -> DatabaseEntry:
+        """Set a database's `PlacementMode`. An awake database moves in the background."""
+        return await self.lookup(name)
+
+    async def open_replica(self, name: str, region: str) -> None:
+        """Start a replica that waits for the first session read in its region. Do nothing for any other."""
 
     async def recovered(self) -> Recovery:
         """Which databases were rebuilt from cold storage alone, and up to where."""

@@ -21,7 +21,7 @@ from raylite.actors.machine import boottime, wall
 from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
-from raylite.actors.service import Service, Surroundings
+from raylite.actors.service import Hosting, Service, Surroundings
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Found
 from raylite.actors.sqlite.request import Request
@@ -44,33 +44,28 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.status import ActorStatus, CopyCheck
-from raylite.policies.system import Settings, primary_name, replica_name
+from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
 from raylite.policies.transfer import CloseTransfer, OpenExport, ReadExport
-
-
-class ReplicaConfig(msgspec.Struct, frozen=True):
-    """Which database, and where. directory: of this replica's files, within its node's."""
-
-    database_id: str
-    database: str
-    region: str
-    directory: str
 
 
 class Replica(Service):
     """One copy in one region. `_following` is there once the copy is open."""
 
-    def __init__(self, config: ReplicaConfig, settings: Settings, around: Surroundings) -> None:
+    def __init__(
+        self, config: ReplicaConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
+    ) -> None:
         self.config = config
-        super().__init__(replica_name(config.database, config.region), config.region, settings, around)
+        super().__init__(
+            replica_name(config.database, config.region), config.region, settings, around, hosting=hosting
+        )
         self._reads = PendingReads(self.crash_soon)
-        workers = Workers(config.database, around.crash)
+        workers = Workers(config.database, around.crash, hosting.sqlite if hosting else None)
         self._copy = ReplicaCopy(config.database_id, config.database, settings, workers, self._reads)
         self._shown = Shown(origin(config.database_id))
         self._following: Following | None = None
         self._exports: Exports | None = None
         self._past: ReplicaPast | None = None
-        self._idleness = IdleTimer()
+        self.idleness = IdleTimer()
         self.hold(self._start())
 
     async def _start(self) -> None:
@@ -101,7 +96,7 @@ class Replica(Service):
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Queries; the stream arrives over the connection that this replica dialled."""
-        self._idleness.end()
+        self.idleness.end()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             return self._read(payload) or self._query(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
@@ -135,7 +130,7 @@ class Replica(Service):
         """Run a read in the pool unless it has run inline. Forward a query that this copy cannot serve."""
         query = request.query
         try:
-            with self._idleness.ended(query):
+            with self.idleness.ended(query):
                 execution, mark = found or await self._reads.run(self._copy.reads, request)
             if isinstance(execution.error, Corrupt):
                 return await self._replace_copy(query, request.deadline, execution.error)
@@ -147,7 +142,7 @@ class Replica(Service):
 
     async def _query(self, query: Query) -> Payload | None:
         """What must wait first, is of the past, or is the primary's."""
-        with self._idleness.ended(query):
+        with self.idleness.ended(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._past is not None and not query.primary:
@@ -212,6 +207,11 @@ class Replica(Service):
 
     # The actor
 
+    @property
+    def position(self) -> Bookmark | None:
+        """The newest entry that readers see, or None while the replica cannot serve reads."""
+        return self._shown.place if self._copy.serves else None
+
     async def stop(self) -> None:
         """Ends service, then closes the copy."""
         await super().stop()
@@ -225,7 +225,7 @@ class Replica(Service):
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
-        return self._idleness.queries.values()
+        return self.idleness.queries.values()
 
     async def status(self) -> ActorStatus:
         """How this replica is."""
@@ -241,7 +241,7 @@ class Replica(Service):
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if copy.serves else "catching up",
             following.log.epoch if following else 0, str(self._shown.place), self._shown.lag_ms, copy.wal_bytes,
-            problems=problems, idle_seconds=self._idleness.seconds, work=self.served.work,
+            problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
             under_way=len(self.under_way()),
         )  # fmt: skip
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.shared import SharedSqlite
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
@@ -62,8 +63,10 @@ class Workers:
         crash: Called with an exception that a job's callback raised.
     """
 
-    def __init__(self, name: str, crash: Callable[[BaseException], None]) -> None:
-        self._name, self._crash = name, crash
+    def __init__(
+        self, name: str, crash: Callable[[BaseException], None], shared: SharedSqlite | None = None
+    ) -> None:
+        self._name, self._crash, self.shared = name, crash, shared
         self._loop = asyncio.get_running_loop()
         self._threads: list[threading.Thread] = []
         self._idle: list[_Inbox] = []

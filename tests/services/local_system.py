@@ -15,7 +15,7 @@ from raylite.actors.core.log_index import Base
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry_client import Registrar
-from raylite.actors.replica.replica import Replica, ReplicaConfig
+from raylite.actors.replica.replica import Replica
 from raylite.actors.service import Service
 from raylite.actors.storage.files import Files
 from raylite.actors.stream.codec import from_failure
@@ -28,7 +28,7 @@ from raylite.policies.hints import looks_like_read
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.system import PrimaryConfig, Settings, copy_directory
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, Settings, copy_directory
 
 REGIONS = ("enam", "weur", "apac")
 

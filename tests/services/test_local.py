@@ -122,11 +122,11 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
         entry = await around.call(REGISTRY, "create", "shop", "", HERE, "auto")
         database = await runtime.open(entry, HERE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
-        system.crash(primary_name("shop"), RuntimeError("a fault"))
+        system._services[primary_name("shop")].around.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
         assert await database.prepare("SELECT n FROM t").raw() == [[1], [2]]
         await runtime.close()
-        system.crash(primary_name("shop"), RuntimeError("another one"))
+        system._services[primary_name("shop")].around.crash(RuntimeError("another one"))
         await system.stop()
         assert not system.copies
 

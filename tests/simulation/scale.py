@@ -26,7 +26,7 @@ from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue import COLUMNS, Catalogue
-from raylite.actors.registry.routing import Publication
+from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.waking import Sleepers
 from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits

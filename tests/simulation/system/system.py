@@ -26,16 +26,19 @@ from raylite.actors.cold import marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
+from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
-from raylite.actors.replica.replica import Replica, ReplicaConfig
+from raylite.actors.replica.replica import Replica
+from raylite.actors.rpc import NOT_RUNNING
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
@@ -43,6 +46,7 @@ from raylite.policies.system import (
     REGISTRY_DATABASE,
     ROUTING,
     PrimaryConfig,
+    ReplicaConfig,
     Settings,
     Site,
     follower_name,
@@ -206,8 +210,10 @@ class System:
         """Each node has a disk of its own."""
         return msgspec.structs.replace(self.settings, data_dir=str(self.directory / node.name))
 
-    def somewhere(self, region: str, avoid: str = "") -> Node:
+    def somewhere(self, region: str, avoid: str = "", preferred: str = "") -> Node:
         """A node that is up: in that region if there is one, and not `avoid` if there is another."""
+        if preferred and self.nodes[preferred].up:
+            return self.nodes[preferred]
         alive = [node for node in self.nodes.values() if node.up]
         if not alive:
             raise Unreachable("Ray", "no node is up")
@@ -318,7 +324,7 @@ class System:
         await asyncio.sleep(2 * self.network.latency())
         actor = self.actors.get(name)
         if actor is None:
-            raise Unreachable(name, "no such actor answers (ValueError)")
+            raise Unreachable(name, NOT_RUNNING)
         await actor.up.wait()
         process = actor.process
         assert process is not None, "it is up"
@@ -352,7 +358,7 @@ class Around(RayStatuses):
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
 
-    async def call(
+    async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
         return await self._system.call(self._process, actor, method, *arguments, seconds=seconds)
@@ -392,20 +398,35 @@ class Beneath(RayCluster):
         super().__init__(settings)
         self._system = system
 
-    async def call(
+    async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
         process = running.get()
         assert process is not None, "the registry calls"
         return await self._system.call(process, actor, method, *arguments, seconds=seconds)
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
+    async def start_host(self, name, region, node="", avoid="", *, strictly=False):
+        system = self._system
+        await asyncio.sleep(system.network.latency())
+        system.begin(
+            name,
+            lambda there, around: Host(name, region, system.settings_on(there), around, 1 << 20),
+            system.somewhere(region, avoid, node),
+        )
+
+    async def hosts(self):
+        await asyncio.sleep(self._system.network.latency())
+        return [name for name in self._system.actors if name.startswith(HOST_PREFIX)]
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
         system = self._system
         await asyncio.sleep(system.network.latency())
         system.begin(
             primary_name(config.database),
             lambda node, around: Primary(config, system.settings_on(node), around),
-            system.somewhere(config.region, avoid),
+            system.somewhere(config.region, avoid, node),
         )
 
     async def start_replica(

@@ -45,7 +45,7 @@ class Cluster:
 
 def run(monkeypatch: pytest.MonkeyPatch, case: Callable[[Cluster, Runtime], Awaitable[None]]) -> None:
     cluster = Cluster()
-    monkeypatch.setattr(handles, "call", cluster.call)
+    monkeypatch.setattr(handles, "call_process", cluster.call)
 
     async def main() -> None:
         runtime = Runtime(Settings("system", "", b"", Regions()))

@@ -1,0 +1,70 @@
+"""Sends a call for a primary or replica to its dedicated actor, or to the host that runs it."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raylite.actors.rpc import NOT_RUNNING, Call, is_not_running
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+from raylite.policies.hosting import GuestMissing, is_copy
+from raylite.policies.lru import SqlCache
+from raylite.policies.system import REGISTRY
+
+_REMEMBERED_GUESTS: Final = 10_000
+
+
+def through_host(call: Call, host: str) -> Call:
+    """Return a function that calls the guests of one host. Without a host, return `call`."""
+
+    async def call_guest(
+        actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        try:
+            result = await call(host, "call_guest", actor, method, *arguments, seconds=seconds)
+        except Unreachable as error:
+            if error.what != host:
+                raise
+            raise Unreachable(actor, error.reason) from error
+        if isinstance(result, GuestMissing):
+            raise Unreachable(actor, NOT_RUNNING)
+        return result
+
+    return call_guest if host else call
+
+
+class Locations:
+    """Remembers the hosts of guests. `call_process` reaches only actors that have a process of their own."""
+
+    def __init__(self, call_process: Call) -> None:
+        self._call_process = call_process
+        self._hosts: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
+
+    def remember(self, actor: str, host: str) -> None:
+        """Record where a primary or replica runs. The host of a dedicated actor is ""."""
+        self._hosts.put(actor, host)
+
+    def host_of(self, actor: str) -> str:
+        """Return the last known host of a primary or replica, or ""."""
+        return self._hosts.get(actor, "")
+
+    async def call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """Call any actor. The registry is asked only if a primary or replica is not where it was last."""
+        known = self.host_of(actor)
+        try:
+            return await through_host(self._call_process, known)(actor, method, *arguments, seconds=seconds)
+        except Unreachable as error:
+            if not (is_copy(actor) and is_not_running(error)):
+                raise
+            try:
+                host: str = await self._call_process(
+                    REGISTRY, "locate", actor, seconds=min(seconds, limits.REGISTRY_SECONDS)
+                )
+            except Unreachable:
+                raise error from None
+            if host == known:
+                raise
+        self.remember(actor, host)
+        return await through_host(self._call_process, host)(actor, method, *arguments, seconds=seconds)

@@ -1,0 +1,1 @@
+"""The actor that runs many primaries and replicas in one process."""

@@ -1,0 +1,124 @@
+"""One primary or replica within a host, and the cluster as that service sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry_client import Registrar
+from raylite.actors.replica.replica import Replica
+from raylite.actors.service import Hosting, Surroundings
+from raylite.actors.stream.hello import Endpoint
+from raylite.policies.hosting import GuestConfig, guest_name
+from raylite.policies.system import PrimaryConfig
+
+Copy = Primary | Replica
+
+
+class GuestState(enum.IntEnum):
+    """The states of a guest, in order. A guest that runs again is a new `Guest`."""
+
+    WAITING = enum.auto()
+    """It is assigned to the host, and has not started."""
+    RUNNING = enum.auto()
+    STOPPING = enum.auto()
+    """It is fenced, and its threads may still use its files."""
+    STOPPED = enum.auto()
+    """It has released its directory."""
+
+
+class Guest:
+    """One run of a primary or replica.
+
+    Attributes:
+        version: The version of the newest assignment that named this guest.
+        failures: How many runs in a row ended by themselves before this one.
+        service: The service, while it is RUNNING or STOPPING.
+        left_waiting: Set when the guest starts, or is stopped before it has started.
+        stopped: Set in the state STOPPED.
+    """
+
+    def __init__(self, config: GuestConfig, version: int, failures: int = 0) -> None:
+        self.name, self.config, self.version, self.failures = guest_name(config), config, version, failures
+        self.state = GuestState.WAITING
+        self.service: Copy | None = None
+        self.started_at = 0.0
+        self.left_waiting, self.stopped = asyncio.Event(), asyncio.Event()
+
+    def start(self, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]) -> Copy:
+        """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
+        host = hosting.host
+        around = GuestSurroundings(host.around, lambda error: ended(self, error))
+        if isinstance(self.config, PrimaryConfig):
+            self.service = Primary(self.config, host.settings, around, hosting)
+        else:
+            self.service = Replica(self.config, host.settings, around, hosting)
+        self.state = GuestState.RUNNING
+        self.left_waiting.set()
+        return self.service
+
+    def fence(self) -> None:
+        """Stop serving at once. From here on the service has no effect on other actors."""
+        self.state = GuestState.STOPPING
+        self.left_waiting.set()
+        if self.service is not None:
+            self.service.fence()
+
+    async def stop(self) -> None:
+        """Wait for the fenced service's threads, close its files and release its directory."""
+        if self.service is not None:
+            await self.service.stop()
+        self.state, self.service = GuestState.STOPPED, None
+        self.stopped.set()
+
+
+class GuestSurroundings:
+    """The `Surroundings` of a guest. What would end a dedicated actor's process ends only this run of the guest."""
+
+    def __init__(self, host: Surroundings, ended: Callable[[BaseException | None], None]) -> None:
+        self._host, self._ended = host, ended
+
+    async def endpoint(self, actor: str) -> Endpoint:
+        """See `Surroundings.endpoint`."""
+        return await self._host.endpoint(actor)
+
+    def host(self) -> str:
+        """See `Surroundings.host`."""
+        return self._host.host()
+
+    async def report_missing(self, database: str) -> None:
+        """See `Surroundings.report_missing`."""
+        await self._host.report_missing(database)
+
+    @property
+    def registrar(self) -> Registrar:
+        """See `Surroundings.registrar`."""
+        return self._host.registrar
+
+    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
+        """See `Surroundings.report_silent`."""
+        return await self._host.report_silent(database_ids)
+
+    async def keep_spare(self, mark: Path) -> None:
+        """Do nothing, because a guest's successor needs no new process."""
+
+    def gauge(self, name: str, value: float, **tags: str) -> None:
+        """Do nothing, because the host reports the totals of its guests."""
+
+    def keep_log(self, folder: Path, actor: str) -> None:
+        """Do nothing, because the host has opened the log."""
+
+    def leave(self) -> None:
+        """End this run of the guest."""
+        self._ended(None)
+
+    def exit(self) -> None:
+        """End this run of the guest."""
+        self._ended(None)
+
+    def crash(self, error: BaseException) -> None:
+        """End this run of the guest. The service is fenced when this method returns."""
+        self._ended(error)

@@ -1,0 +1,250 @@
+"""Starts and stops a host's guests as the registry's assignments say (docs/internals/hosts.md).
+
+A host never restarts a guest by itself. The guest may have ended because its database runs elsewhere now, and a restart
+would then fence the rightful primary. The host asks for a complete list of its guests instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raylite.actors import log, machine
+from raylite.actors.host.guest import Copy, Guest, GuestState
+from raylite.actors.machine import boottime
+from raylite.actors.service import Hosting
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import Assignments, GuestConfig, guest_name
+
+OPENING_ON_DEMAND: Final = 16
+"""Guests that a restarted host opens at a time for waiting clients."""
+OPENING_IN_BACKGROUND: Final = 2
+"""Guests that it opens at a time although no client waits. Their last writes may not be in cold storage yet."""
+OPENING_SECONDS: Final = 2.0
+"""Time after which a guest that cannot open, for example without a quorum, no longer delays others."""
+REMEMBERED_CLOSES: Final = 4096
+"""Closed guests whose versions are kept, so that a delayed message cannot open them again."""
+RESTART: Final = Backoff(0.05, 10.0)
+STABLE_SECONDS: Final = 60.0
+"""A guest that fails after running this long restarts without the delay of its earlier failures."""
+
+
+class Guests:
+    """The guests of one host. All methods belong to the event loop.
+
+    Invariant: at most one service of each name is open, because SQLite shares the locks of a file within a process.
+
+    Attributes:
+        sync_request: See `HostReport`.
+        stuck: See `HostReport`.
+    """
+
+    def __init__(self, hosting: Hosting, needs_registry: Callable[[], None]) -> None:
+        self._hosting, self._needs_registry = hosting, needs_registry
+        self._assigned: dict[str, Guest] = {}
+        self._stopping: dict[str, Guest] = {}
+        self._closed_at: OrderedDict[str, int] = OrderedDict()
+        self._oldest_version = 0
+        self._demanded: dict[Guest, None] = {}
+        self._background: dict[Guest, None] = {}
+        self._opening: set[Guest] = set()
+        self._restartable: dict[Guest, int] = {}
+        self._stops: set[asyncio.Task[None]] = set()
+        self._requests = self.sync_request = 1
+        self.stuck: dict[str, None] = {}
+
+    def __len__(self) -> int:
+        return len(self._assigned)
+
+    def running(self) -> Iterator[Copy]:
+        """Yield the services that are running."""
+        for guest in [*self._assigned.values()]:
+            if guest.state is GuestState.RUNNING and guest.service is not None:
+                yield guest.service
+
+    def find(self, name: str) -> Copy | None:
+        """Return a running service. A guest that has not started yet goes ahead of those that no client needs."""
+        guest = self._assigned.get(name)
+        if guest is not None and guest.state is GuestState.WAITING:
+            self._background.pop(guest, None)
+            self._demanded[guest] = None
+            self._start_waiting()
+        return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
+
+    async def wait_for(self, name: str) -> Copy | None:
+        """As `find`, but wait a while for the guest's turn to start."""
+        guest = self._assigned.get(name)
+        if self.find(name) is None and guest is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.CALL_SECONDS):
+                    await guest.left_waiting.wait()
+        return self.find(name)
+
+    # Assignments
+
+    async def assign(self, change: Assignments) -> None:
+        """Apply a change, and wait for the guests that it closes. Raise `Unreachable` if one of them is stuck."""
+        if change.version > self._oldest_version:
+            self._apply(change)
+        elif not change.complete:  # the change may be missing here if only its record was dropped
+            self._request_sync()
+        for name in change.close:
+            if (guest := self._stopping.get(name)) is not None:
+                try:
+                    await asyncio.wait_for(guest.stopped.wait(), limits.STUCK_SECONDS)
+                except TimeoutError:
+                    raise Unreachable(name, "a statement of the database cannot be stopped") from None
+
+    def _apply(self, change: Assignments) -> None:
+        wanted = {guest_name(config): config for config in change.open}
+        unwanted = [name for name in self._assigned if name not in wanted] if change.complete else ()
+        for name in (*change.close, *unwanted):
+            if self._is_news(name, change.version):
+                self._close(name, change.version)
+        for name, config in wanted.items():
+            if self._is_news(name, change.version):
+                self._open(name, config, change)
+        if change.complete:
+            self._oldest_version = change.version
+            if change.sync_request == self.sync_request:
+                self.sync_request = 0
+        self._start_waiting()
+
+    def _is_news(self, name: str, version: int) -> bool:
+        guest = self._assigned.get(name)
+        return version > (self._closed_at.get(name, 0) if guest is None else guest.version)
+
+    def _close(self, name: str, version: int) -> None:
+        if (guest := self._assigned.pop(name, None)) is not None:
+            self._stop(guest)
+        self._closed_at[name] = version
+        self._closed_at.move_to_end(name)
+        if len(self._closed_at) > REMEMBERED_CLOSES:
+            self._oldest_version = max(self._oldest_version, self._closed_at.popitem(last=False)[1])
+
+    def _open(self, name: str, config: GuestConfig, change: Assignments) -> None:
+        known, failures = self._assigned.get(name), 0
+        if known is not None and known.config.database_id == config.database_id:
+            known.version = change.version
+            if not self._needs_restart(known, change):
+                if known.state is GuestState.WAITING:
+                    known.config = config
+                return
+            failures = known.failures
+        if known is not None:
+            self._stop(known)
+        self._closed_at.pop(name, None)
+        guest = self._assigned[name] = Guest(config, change.version, failures)
+        if change.complete:
+            (self._background if known is None else self._demanded)[guest] = None
+        elif name in self._stopping:
+            self._demanded[guest] = None
+        else:  # the registry limits how many databases wake at a time
+            self._start(guest)
+
+    def _needs_restart(self, guest: Guest, change: Assignments) -> bool:
+        if change.complete:  # only a list that was read after the guest ended says that it still belongs here
+            return 0 < self._restartable.get(guest, 0) <= change.sync_request
+        # A primary stops serving for its hibernation. Only a message about this very guest revokes that.
+        return guest in self._restartable or (guest.service is not None and guest.service.is_fenced)
+
+    def _request_sync(self) -> int:
+        self._requests = self.sync_request = self._requests + 1
+        self._needs_registry()
+        return self.sync_request
+
+    # Starting
+
+    def _start_waiting(self) -> None:
+        for queue, limit in ((self._demanded, OPENING_ON_DEMAND), (self._background, OPENING_IN_BACKGROUND)):
+            while len(self._opening) < limit:
+                guest = next((one for one in queue if one.name not in self._stopping), None)
+                if guest is None:
+                    break
+                del queue[guest]
+                self._start(guest)
+
+    def _start(self, guest: Guest) -> None:
+        guest.started_at = boottime()
+        self._opening.add(guest)
+        self._hosting.host.hold(self._await_open(guest, guest.start(self._hosting, self._ended)))
+
+    async def _await_open(self, guest: Guest, service: Copy) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(OPENING_SECONDS):
+                await service.up()
+        self._opening.discard(guest)
+        self._start_waiting()
+
+    # Stopping
+
+    def _ended(self, guest: Guest, error: BaseException | None) -> None:
+        """A service has crashed or left. A late call from an earlier run of the same name changes nothing."""
+        if guest.state is not GuestState.RUNNING:
+            return
+        if error is not None:
+            log.failure(guest.name, error)
+        self._stop(guest)
+        if boottime() - guest.started_at > STABLE_SECONDS:
+            guest.failures = 0
+        delay = RESTART.delay(guest.failures, machine.here.random())
+        guest.failures += 1
+        self._hosting.host.hold(self._ask_to_restart(guest, delay))
+
+    async def _ask_to_restart(self, guest: Guest, delay: float) -> None:
+        await guest.stopped.wait()
+        await asyncio.sleep(delay)
+        if self._assigned.get(guest.name) is guest:
+            self._restartable[guest] = self._request_sync()
+
+    def _stop(self, guest: Guest) -> None:
+        for queue in (self._demanded, self._background, self._restartable):
+            queue.pop(guest, None)
+        if guest.state >= GuestState.STOPPING:
+            return
+        if guest.state is GuestState.RUNNING:
+            self._stopping[guest.name] = guest
+        try:
+            guest.fence()
+        except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
+            self._hosting.host.around.crash(error)
+        task = asyncio.get_running_loop().create_task(self._release(guest))
+        self._stops.add(task)
+        task.add_done_callback(self._stops.discard)
+
+    async def _release(self, guest: Guest) -> None:
+        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._note_stuck, guest)
+        try:
+            await guest.stop()
+        except Error:  # a thread still uses the files, so the directory stays locked
+            self._note_stuck(guest)
+        except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
+            self._hosting.host.around.crash(error)
+        else:
+            if self._stopping.get(guest.name) is guest:
+                del self._stopping[guest.name]
+                self.stuck.pop(guest.name, None)
+            self._start_waiting()
+        finally:
+            overdue.cancel()
+
+    def _note_stuck(self, guest: Guest) -> None:
+        self.stuck[guest.name] = None
+        self._needs_registry()
+
+    def fence(self) -> None:
+        """Fence every guest, and ignore all further assignments."""
+        self._oldest_version = 1 << 62
+        for name in [*self._assigned]:
+            self._stop(self._assigned.pop(name))
+
+    async def stop(self) -> None:
+        """Stop every guest. A guest that is stuck keeps its directory."""
+        self.fence()
+        if self._stops:
+            await asyncio.wait(self._stops, timeout=limits.CLOSE_DATABASE_SECONDS)

@@ -1,0 +1,114 @@
+"""The host actor, which runs many primaries and replicas in one process (docs/internals/hosts.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Final
+
+from raylite.actors import machine
+from raylite.actors.host.followers import FollowerWatch
+from raylite.actors.host.guests import Guests
+from raylite.actors.host.load import Load, Positions
+from raylite.actors.host.monitor import Monitor
+from raylite.actors.primary.primary import Primary
+from raylite.actors.service import Hosting, Service, Surroundings
+from raylite.actors.sqlite.shared import SharedSqlite
+from raylite.policies import limits
+from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
+from raylite.policies.status import ActorStatus
+from raylite.policies.system import Settings
+
+GUEST_DESCRIPTORS: Final = 16
+"""File descriptors that are set aside for each guest."""
+_OWN_DESCRIPTORS: Final = 256
+"""File descriptors that a host's process keeps for Ray and for connections."""
+
+
+class Host(Service):
+    """Runs the guests that the registry assigns to it. A new process of a host has none.
+
+    Args:
+        name: The actor's name.
+        region: The region of the host and of its guests.
+        settings: The system's settings.
+        around: The cluster.
+        descriptors: The number of file descriptors that the guests may use. By default the host has its own process.
+    """
+
+    def __init__(
+        self, name: str, region: str, settings: Settings, around: Surroundings, descriptors: int = 0
+    ) -> None:
+        super().__init__(name, region, settings, around)
+        descriptors = descriptors or machine.here.descriptors() - _OWN_DESCRIPTORS
+        self._capacity = max(1, min(settings.config.host_capacity, descriptors // GUEST_DESCRIPTORS))
+        self._sqlite = SharedSqlite(name, settings.config, around.crash)
+        self._needs_registry = asyncio.Event()
+        self.guests = Guests(Hosting(self, self._sqlite), self._needs_registry.set)
+        self._followers = FollowerWatch(self, self._primaries)
+        self._load, self._positions, self._monitor = Load(), Positions(), Monitor()
+        self._needs_registry.set()
+        self.hold(self._followers.run())
+        self.hold(self._check_guests())
+
+    async def assign(self, change: Assignments) -> None:
+        """Start and stop guests. Return once the closed guests have released their directories."""
+        await self.guests.assign(change)
+
+    async def report(self, seconds: float) -> HostReport:
+        """Return the host's report after `seconds`, or as soon as the host needs the registry."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._needs_registry.wait()
+        self._needs_registry.clear()
+        guests = self.guests
+        idle, busy = self._load.sample(guests.running())
+        return HostReport(
+            self._capacity, guests.sync_request, tuple(guests.stuck), idle, busy, self._followers.silent
+        )
+
+    async def bookmarks(self, source: str, version: int) -> GuestBookmarks:
+        """Return the guests' bookmarks that changed after the response with this source and version."""
+        return self._positions.since(source, version, self.guests.running())
+
+    async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
+        """Call a method of a guest, as Ray would call it on a dedicated actor. Return `GuestMissing` without one."""
+        service = await self.guests.wait_for(actor)
+        return GuestMissing() if service is None else await getattr(service, method)(*arguments)
+
+    def find_guest(self, actor: str) -> Service | None:
+        """See `Service.find_guest`."""
+        return self.guests.find(actor)
+
+    async def status(self) -> ActorStatus:
+        """Return the host's state and the problems of its guests."""
+        return ActorStatus(
+            self.name,
+            "host",
+            self.region,
+            os.getpid(),
+            "serving",
+            databases=len(self.guests),
+            problems=self._monitor.problems,
+        )
+
+    def fence(self) -> None:
+        """See `Service.fence`."""
+        self.guests.fence()
+        super().fence()
+
+    async def stop(self) -> None:
+        """Stop the guests while they can still release their leases, then the host."""
+        await self.guests.stop()
+        await super().stop()
+        await self._sqlite.stop()
+
+    def _primaries(self) -> Iterator[Primary]:
+        return (one for one in self.guests.running() if isinstance(one, Primary))
+
+    async def _check_guests(self) -> None:
+        while True:
+            await asyncio.sleep(limits.METRICS_SECONDS)
+            await self._monitor.check(self.guests.running())

@@ -1,0 +1,72 @@
+"""Samples the activity of a host's guests, which have no timers of their own."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from operator import itemgetter
+from typing import Final
+
+from raylite.actors.host.guest import Copy
+from raylite.actors.machine import boottime, token_hex
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.hosting import GuestBookmarks
+
+IDLE_GUESTS: Final = 64
+"""Length of `HostReport.idle`."""
+BUSY_GUESTS: Final = 8
+"""Length of `HostReport.busy`."""
+_RATE_SECONDS: Final = 0.5
+"""The shortest period over which a rate is measured."""
+
+Ranking = tuple[tuple[str, float], ...]
+
+
+class Load:
+    """Ranks guests by their idle time and by their rate of queries."""
+
+    def __init__(self) -> None:
+        self._counted_at = boottime()
+        self._queries: dict[str, int] = {}
+        self._busy: Ranking = ()
+
+    def sample(self, services: Iterable[Copy]) -> tuple[Ranking, Ranking]:
+        """Return `HostReport.idle` and `HostReport.busy`."""
+        running = [*services]
+        idle = ((one.name, seconds) for one in running if (seconds := one.idleness.seconds) > 0)
+        seconds_passed = boottime() - self._counted_at
+        if seconds_passed >= _RATE_SECONDS:
+            before, self._queries = self._queries, {one.name: one.served.work.queries for one in running}
+            rates = (
+                (name, added / seconds_passed)
+                for name, count in self._queries.items()
+                if (added := count - before.get(name, 0)) > 0
+            )
+            self._busy, self._counted_at = _largest(BUSY_GUESTS, rates), boottime()
+        return _largest(IDLE_GUESTS, idle), self._busy
+
+
+def _largest(count: int, pairs: Iterable[tuple[str, float]]) -> Ranking:
+    return tuple(heapq.nlargest(count, pairs, key=itemgetter(1)))
+
+
+class Positions:
+    """Tells the routing actor which guests have moved in their logs, so that it can compute replica lag."""
+
+    def __init__(self) -> None:
+        self._source, self._version = token_hex(8), 0
+        self._told: dict[str, Bookmark | None] = {}
+
+    def since(self, source: str, version: int, services: Iterable[Copy]) -> GuestBookmarks:
+        """Return what changed after the previous response. A caller that missed that response gets every guest."""
+        before = self._told if (source, version) == (self._source, self._version) else {}
+        now = self._told = {one.name: one.position for one in services}
+        changed = {
+            name: str(position or "")
+            for name, position in now.items()
+            if name not in before or before[name] is not position
+        }
+        self._version += 1
+        return GuestBookmarks(
+            self._source, self._version, dict.fromkeys(before.keys() - now.keys(), "") | changed
+        )

@@ -1,0 +1,107 @@
+"""What the registry and the hosts tell each other (docs/internals/hosts.md).
+
+A *host* is an actor that runs many primaries and replicas, its *guests*. A guest has the name that it would have as a
+dedicated actor.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from raylite.policies.errors import ParameterError
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, replica_name
+
+HOST_PREFIX = "host:"
+
+GuestConfig = PrimaryConfig | ReplicaConfig
+
+
+class PlacementMode(enum.StrEnum):
+    """Where a database may run. AUTO lets raylite choose, and move the database as its load changes."""
+
+    AUTO = "auto"
+    DEDICATED = "dedicated"
+    SHARED = "shared"
+
+    @classmethod
+    def parse(cls, text: object) -> PlacementMode:
+        """Return the mode with this name, or raise `ParameterError`."""
+        for mode in cls:
+            if mode == text:
+                return mode
+        raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated or shared.")
+
+
+class Assignments(msgspec.Struct, frozen=True):
+    """A change to the guests of one host.
+
+    The registry draws `version` after it has committed a change, and before it reads the catalogue for a complete list.
+    A host can therefore ignore whatever is older than what it already knows about a guest.
+
+    Attributes:
+        version: Increases with every message, also across restarts of the registry.
+        open: The guests to run. A guest that is already running is left alone.
+        close: The names of the guests to stop.
+        complete: Whether `open` lists every guest, so that all others stop. Such guests start gradually.
+        sync_request: The `HostReport.sync_request` that a complete list responds to, or 0.
+    """
+
+    version: int
+    open: tuple[GuestConfig, ...] = ()
+    close: tuple[str, ...] = ()
+    complete: bool = False
+    sync_request: int = 0
+
+
+class HostReport(msgspec.Struct, frozen=True):
+    """What the registry needs to supervise a host. Guests are given by name.
+
+    Attributes:
+        capacity: The number of guests that fit in the host's budgets.
+        sync_request: Not 0 if the host needs a complete list of its guests, because it is new or a guest has failed.
+        stuck: Guests with a thread that cannot be stopped. Only the end of the host's process frees their resources.
+        idle: The guests that have been idle longest, with their idle time in seconds, longest first.
+        busy: The busiest guests, with their queries per second, busiest first.
+        silent_followers: The followers that do not respond to this host.
+    """
+
+    capacity: int
+    sync_request: int = 0
+    stuck: tuple[str, ...] = ()
+    idle: tuple[tuple[str, float], ...] = ()
+    busy: tuple[tuple[str, float], ...] = ()
+    silent_followers: tuple[str, ...] = ()
+
+
+class GuestBookmarks(msgspec.Struct, frozen=True):
+    """The bookmarks of a host's guests that changed after some version. The bookmark of a closed guest is "".
+
+    A version is meaningful only together with its `source`, which identifies the host's process.
+    """
+
+    source: str
+    version: int
+    bookmarks: dict[str, str]
+
+
+class GuestMissing(msgspec.Struct, frozen=True):
+    """A host's response to a call for a guest that it does not run."""
+
+
+def host_name(region: str, number: int) -> str:
+    """Return the actor name of a region's host."""
+    return f"{HOST_PREFIX}{region}:{number}"
+
+
+def guest_name(config: GuestConfig) -> str:
+    """Return the name of the primary or replica that has this configuration."""
+    if isinstance(config, PrimaryConfig):
+        return primary_name(config.database)
+    return replica_name(config.database, config.region)
+
+
+def is_copy(actor: str) -> bool:
+    """Return whether the name is that of a primary or replica, which may be a guest."""
+    return actor.startswith(("primary:", "replica:"))
