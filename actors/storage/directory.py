@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -12,7 +13,7 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_or
@@ -23,6 +24,8 @@ from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 DATABASE: Final = "database"
 MARKS: Final = "marks"
 """What a replica tells readers on its node: see `actors/replica/near.py`."""
+SCRATCH: Final = "scratch-"
+"""Prefix of the temporary folders in which a primary restores its database from cold storage."""
 _LOCK: Final = "lock"
 _RECORD: Final = "record"
 _NEW_RECORD: Final = "record.new"
@@ -34,6 +37,8 @@ _FRESH: Final = ".fresh-"
 _ID_BYTES: Final = 16
 _CHECK_BYTES: Final = 16
 _RECORD_VERSION: Final = 2
+_LOCK_POLL_SECONDS: Final = 0.02
+"""Pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -123,16 +128,40 @@ class Directory:
             os.close(lock)
 
     @classmethod
+    async def acquire(cls, path: Path, seconds: float) -> Self:
+        """Lock the directory, or a new one beside it if `path` stays locked for `seconds`.
+
+        The wait holds no thread and can be cancelled. Temporary files of earlier owners are removed.
+        """
+        deadline = machine.boottime() + seconds
+        while machine.boottime() < deadline:
+            with contextlib.suppress(Unreachable):
+                return await threads.run(cls._claim_clean, path, 0.0, discard=cls.release)
+            await asyncio.sleep(_LOCK_POLL_SECONDS)
+        return await threads.run(cls.claim_or_fresh, path, 0.0, discard=cls.release)
+
+    @classmethod
     def claim_or_fresh(cls, path: Path, seconds: float) -> Self:
-        """`claim`, or if another holds it, a new directory beside it; left-overs of that kind are removed. Blocks."""
+        """The blocking form of `acquire`."""
         try:
-            directory = cls.claim(path, seconds)
+            return cls._claim_clean(path, seconds)
         except Unreachable:
             return cls.claim(path.with_name(f"{path.name}{_FRESH}{token_hex(4)}"), 0)
-        for stale in path.parent.iterdir():
-            if stale.name.startswith(f"{path.name}{_FRESH}"):
-                with contextlib.suppress(Unreachable):  # its owner still lives
-                    _remove_copy(stale)
+
+    @classmethod
+    def _claim_clean(cls, path: Path, seconds: float) -> Self:
+        """Claim the directory, then remove its temporary folders and the unused substitutes beside it."""
+        directory = cls.claim(path, seconds)
+        with contextlib.ExitStack() as undo:
+            undo.callback(directory.release)
+            for name in sorted(os.listdir(path)):
+                if name == _SPOOL or name.startswith(SCRATCH):
+                    shutil.rmtree(path / name, ignore_errors=True)
+            for name in sorted(os.listdir(path.parent)):
+                if name.startswith(f"{path.name}{_FRESH}"):
+                    with contextlib.suppress(Unreachable):  # its owner is still running
+                        _remove_copy(path.parent / name)
+            undo.pop_all()
         return directory
 
     def release(self) -> None:

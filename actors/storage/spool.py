@@ -21,9 +21,11 @@ DIGEST_BYTES: Final = 16
 class Spool:
     """The folder; the directory that it is in belongs to this process alone, so what is in it is left over."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, clear: bool = True) -> None:
+        """Without `clear` this does no I/O. `Directory.acquire` has already cleared the spool of a copy."""
         self.folder = folder
-        shutil.rmtree(folder, ignore_errors=True)
+        if clear:
+            shutil.rmtree(folder, ignore_errors=True)
 
     def create(self, size: int) -> SpoolFile:
         """A new empty file for `size` bytes; raises `StorageFull` if the disk has no room for them. Blocks."""

@@ -97,10 +97,10 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
 @pytest.mark.parametrize(
     ("actor", "owner", "name"),
     [
-        ("primary:shop", Directory, "claim_or_fresh"),
+        ("primary:shop", Directory, "claim"),
         ("primary:shop", Generation, "begin"),
         ("primary:shop", PrimaryFile, "__init__"),
-        ("replica:shop:weur", Directory, "claim_or_fresh"),
+        ("replica:shop:weur", Directory, "claim"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
         ("replica:shop:weur", Engine, "reader"),
         ("follower:5", Journal, "open"),
