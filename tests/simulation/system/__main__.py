@@ -7,18 +7,19 @@ import multiprocessing
 import sys
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.simulation.system.room import Played, play
-from tests.simulation.system.run import Report, everything
+from tests.simulation.system.room import Played, Scenario, play
+from tests.simulation.system.run import HOSTED, Report, everything
 
 TOLD = ("acknowledged", "refused", "unknown")
 
 
-def played(seed: int) -> Played:
+def played(scenario: Scenario, seed: int) -> Played:
     """The run of this seed."""
-    return play(seed, everything)
+    return play(seed, scenario)
 
 
 def main() -> int:
@@ -32,7 +33,9 @@ def main() -> int:
     )
     parser.add_argument("--log", type=Path, help="write all that happens in the first seed here")
     parser.add_argument("--defect", type=int, help="with this one of test_defects.py put back")
+    parser.add_argument("--hosted", type=float, default=HOSTED, help="the share of seeds that use hosts")
     given = parser.parse_args()
+    scenario = partial(everything, hosted_share=given.hosted)
     number: int | None = given.defect
     if number is not None:
         from tests.simulation.system.test_defects import DEFECTS
@@ -40,8 +43,8 @@ def main() -> int:
         print(DEFECTS[number].what)
         DEFECTS[number].put_back(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:
-        return _one(play(given.seed, everything, log=given.log))
-    return _many(given)
+        return _one(play(given.seed, scenario, log=given.log))
+    return _many(given, scenario)
 
 
 def _one(run: Played) -> int:
@@ -52,13 +55,13 @@ def _one(run: Played) -> int:
     return 1 if run.error else 0
 
 
-def _many(given: argparse.Namespace) -> int:
+def _many(given: argparse.Namespace, scenario: Scenario) -> int:
     began, steps, faults, writes = time.monotonic(), Counter[str](), Counter[str](), Counter[str]()
     failed: list[Played] = []
     runs = 0
     seeds = range(given.seed, given.seed + given.seeds)
     with multiprocessing.get_context("fork").Pool(given.processes) as pool:
-        for run in pool.imap_unordered(played, seeds):
+        for run in pool.imap_unordered(partial(played, scenario), seeds):
             if time.monotonic() - began > given.seconds:
                 break
             runs += 1

@@ -12,6 +12,7 @@ from random import Random
 from tests.simulation.system.system import System
 
 from raylite.policies.errors import NotAllowed, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.system import REGISTRY, ROUTING, follower_name
 
 HARMLESS = (
@@ -21,6 +22,7 @@ HARMLESS = (
 """No query fails for these, one after the other, unless its database is asleep."""
 WAKING = ("registry killed", "bucket away", "bucket refuses", "bucket slow")
 """The registry wakes it, and its primary may start where the database has no files."""
+OF_HOSTS = ("guest crashed", "host killed", "host stopped")
 DISKS = 2
 """At most so many followers lose what they have: more than two of five may lose acknowledged writes."""
 
@@ -39,6 +41,9 @@ class Faults:
         self._kinds: dict[str, Callable[[], bool]] = {
             "follower killed": lambda: self._kill("follower:"),
             "primary killed": lambda: self._kill("primary:"),
+            "guest crashed": self._crash_guest,
+            "host killed": lambda: self._kill(HOST_PREFIX),
+            "host stopped": lambda: self._pause(HOST_PREFIX),
             "replica killed": lambda: self._kill("replica:"),
             "registry killed": lambda: self._kill(REGISTRY),
             "routing killed": lambda: self._kill(ROUTING),
@@ -64,8 +69,8 @@ class Faults:
 
     @property
     def kinds(self) -> list[str]:
-        """All that there are."""
-        return [*self._kinds, *self._moments]
+        """All kinds that a system without hosts can have."""
+        return [kind for kind in (*self._kinds, *self._moments) if kind not in OF_HOSTS]
 
     async def run(self, kinds: list[str], times: int) -> None:
         """So many faults of these kinds, some of them at the same time; and one in each of the bad moments."""
@@ -99,13 +104,23 @@ class Faults:
 
     def _node(self, prefix: str = "") -> str:
         """Any node; half the time one that has such an actor."""
-        actors = [actor for name, actor in self._system.actors.items() if prefix and name.startswith(prefix)]
+        actors = [self._system.find(name)[0] for name in self._names(prefix)] if prefix else []
         if actors and self._chance.random() < 0.5:
             return self._chance.choice(actors).node.name
         return self._chance.choice(list(self._system.nodes))
 
+    def _names(self, prefix: str) -> list[str]:
+        """Return the actors and guests whose names start with the prefix."""
+        return [name for name in {**self._system.actors, **self._system.guests} if name.startswith(prefix)]
+
+    def _crash_guest(self) -> bool:
+        guests = [name for name, (actor, _) in self._system.guests.items() if not actor.process.paused]
+        if guests:
+            self._system.crash_guest(self._chance.choice(guests))
+        return bool(guests)
+
     def _some(self, prefix: str) -> str | None:
-        names = [name for name in self._system.actors if name.startswith(prefix)]
+        names = self._names(prefix)
         return self._chance.choice(names) if names else None
 
     def _note(self, what: str) -> None:
@@ -120,7 +135,7 @@ class Faults:
 
     def _await(self, kind: str, tries: int = 4000) -> None:
         """Kills an actor in a moment that is short, if one comes soon."""
-        for name in [one for one in self._system.actors if self._moments[kind](one)]:
+        for name in [one for one in self._names("") if self._moments[kind](one)]:
             self._note(f"{name} killed: {kind}")
             self._system.kill(name)
             self.happened[kind] += 1
@@ -130,8 +145,8 @@ class Faults:
 
     def _changes(self, actor: str) -> bool:
         """Whether it is a primary whose followers change."""
-        service = self._system.actors[actor].service
-        relay = service.relay if actor.startswith("primary:") and service else None
+        service = self._system.service(actor) if actor.startswith("primary:") else None
+        relay = service.relay if service else None
         return bool(relay and relay.core.members.following)
 
     def _lacks_members(self, actor: str) -> bool:
@@ -142,7 +157,7 @@ class Faults:
 
     def _pause(self, prefix: str = "") -> bool:
         name = self._some(prefix)
-        process = self._system.actors[name].process if name else None
+        process = self._system.find(name)[0].process if name else None
         if process is None or not process.alive:
             return False
         self._note(f"{name} stopped")
@@ -171,7 +186,7 @@ class Faults:
 
     def _reset(self) -> bool:
         name = self._some("")
-        process = self._system.actors[name].process if name else None
+        process = self._system.find(name)[0].process if name else None
         if process is None or not process.alive:
             return False
         self._note(f"connections of {name} reset")
@@ -228,7 +243,7 @@ class Faults:
     def _damage_copy(self) -> bool:
         """A primary or replica dies, and finds pages of its file damaged when it comes back."""
         name = self._some(self._chance.choice(("primary:", "replica:")))
-        service = self._system.actors[name].service if name else None
+        service = self._system.service(name) if name else None
         if name is None or service is None:
             return False
         self._note(f"{name} killed, its copy damaged")

@@ -61,8 +61,8 @@ async def until(condition: Any, seconds: float = 60.0) -> None:
 
 def core_of(system: System, name: str = "shop") -> Any:
     """Return the core of a database's primary, or None if there is none yet."""
-    actor = system.actors.get(primary_name(name))
-    relay = actor.service.relay if actor and actor.service else None
+    service = system.service(primary_name(name))
+    relay = service.relay if service else None
     return relay.core if relay else None
 
 

@@ -121,6 +121,10 @@ class Process:
         self._blocked = False
         self._release()
 
+    @property
+    def paused(self) -> bool:
+        return self._paused
+
     def pause(self) -> None:
         """As SIGSTOP: connections stay open, and nobody is there."""
         self._paused = True

@@ -25,6 +25,7 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS
 from tests.simulation.system.system import System
 
+from raylite.actors import log as event_log
 from raylite.actors import machine
 from raylite.actors.cold.object_store import OPENERS
 from raylite.actors.replica import near
@@ -130,7 +131,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     async def main() -> Any:
         nonlocal system
         system = System(loop, seed, directory, **options)
-        machine.here = system.machine
+        machine.here, event_log.failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
         bucket = system.bucket
@@ -169,7 +170,11 @@ def _slow_down_queries(seed: int) -> None:
     def start_slowly(self: Tracer, *args: Any, **kwargs: Any) -> None:
         start(self, *args, **kwargs)
         process = running.get()
-        if process and process.name.startswith(("primary:", "replica:")) and chance.random() < SLOW_SHARE:
+        if (
+            process
+            and process.name.startswith(("primary:", "replica:", "host:"))
+            and chance.random() < SLOW_SHARE
+        ):
             machine.here.sleep(1.2 * limits.SLOW_SECONDS)
 
     Tracer.start = start_slowly  # type: ignore[method-assign]

@@ -10,16 +10,19 @@ from random import Random
 from typing import Any
 
 import msgspec
-from tests.simulation.system.faults import HARMLESS, WAKING, Faults
+from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import (
     Ledger,
     Traveller,
     Violation,
     check,
+    check_tenant,
     come_and_go,
+    move,
     replace_followers,
     use_sessions,
+    visit_tenants,
 )
 
 from raylite.actors.core import messages as m
@@ -38,6 +41,9 @@ SELDOM = 0.1
 """Of the runs have harmless faults alone, and no query fails; of as many disks wear out in the end."""
 WEAR_SECONDS = 30.0
 STEPS = ("rests", "travels", "comes and goes", "replaces followers", "two databases")
+HOSTED = 0.5
+"""The share of runs in which databases start in hosts."""
+HOST_STEPS = ("moves", "full hosts")
 EVENTS_A_SECOND = 20_000
 """More is an exchange without end."""
 EXPECTED = ("Unreachable", "StorageFull", "StorageFailed")
@@ -54,7 +60,7 @@ class Report(msgspec.Struct):
     unknown: int
 
 
-async def everything(system: System) -> Report:
+async def everything(system: System, hosted_share: float = HOSTED) -> Report:
     """The run of the system's seed; raises what is wrong."""
     chance = Random(f"plan {system.seed}")
     faults = Faults(system, Random(f"faults {system.seed}"))
@@ -65,12 +71,22 @@ async def everything(system: System) -> Report:
     kinds = [kind for kind in may_be if chance.random() < SHARE]
     if "change of members cut" in kinds and "replaces followers" not in steps:
         steps.append("replaces followers")  # there is no change to be cut without one
+    hosting = Random(f"hosts {system.seed}")
+    if hosting.random() < hosted_share:
+        steps += ["hosts", *(step for step in HOST_STEPS if not calm and hosting.random() < SHARE)]
+        kinds += [kind for kind in OF_HOSTS if not calm and hosting.random() < SHARE]
+        if calm:  # a replica's host may also run a primary
+            kinds = [kind for kind in kinds if kind != "replica killed"]
+        small = {"hosts_per_node": 1, "host_capacity": 4} if "full hosts" in steps else {}
+        config = msgspec.structs.replace(system.settings.config, placement="shared", **small)
+        system.settings = msgspec.structs.replace(system.settings, config=config)
     if rests:
         system.settings = msgspec.structs.replace(system.settings, hibernate_seconds=3.0)
     # A database that wakes after several followers restarted waits for the absent ones. No kinds means kills.
     kills_followers = "follower killed" in kinds or not kinds
     takeover_seconds = limits.RESTART_WAIT_SECONDS if rests and kills_followers else 0.0
     ledgers = [Ledger("shop")] + [Ledger("stock")] * ("two databases" in steps)
+    tenants = [Ledger(f"tenant-{number}") for number in range(8)] if "full hosts" in steps else []
     numbers = count(1)
 
     async with asyncio.TaskGroup() as group:
@@ -113,10 +129,16 @@ async def everything(system: System) -> Report:
             names = [site.follower for site in system.sites]
             operator = Random(f"operator {system.seed}")
             use("operator", "enam", lambda driver: replace_followers(driver, "shop", names, operator, 2))
+        if "moves" in steps:
+            use("mover", "enam", lambda driver: move(driver, "shop", Random(f"mover {system.seed}"), 4))
+        if tenants:
+            visitor = Random(f"tenants {system.seed}")
+            use("visitor", "weur", lambda driver: visit_tenants(driver, tenants, visitor, 16))
         group.create_task(faults.run(kinds, FAULTS))
 
     faults.end()
     await _until_well(system, ledgers)
+    await _check_tenants(system, tenants)
     if worn:
         await _wear_out(system)
         await _until_well(system, ledgers)
@@ -156,6 +178,16 @@ async def _until_well(system: System, ledgers: list[Ledger]) -> None:
         raise Violation(f"{HEAL_SECONDS:g} s after the last fault: {wrong}") from None
 
 
+async def _check_tenants(system: System, tenants: list[Ledger]) -> None:
+    driver = system.driver("auditor", "weur")
+    try:
+        async with asyncio.timeout(HEAL_SECONDS):
+            for ledger in tenants:
+                await driver.start(check_tenant(driver, ledger))
+    except TimeoutError:
+        raise Violation(f"{HEAL_SECONDS:g} s after the last fault: a tenant does not respond") from None
+
+
 async def _checked(driver: Driver, ledger: Ledger) -> None:
     while True:
         try:
@@ -172,8 +204,8 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
         await (await driver.connect(name)).prepare("SELECT 1").run()  # it may rest
     except Error as error:
         return str(error)
-    actor = system.actors.get(primary_name(name))
-    relay = actor.service.relay if actor is not None and actor.service is not None else None
+    service = system.service(primary_name(name))
+    relay = service.relay if service is not None else None
     if relay is None or relay.core.leader is None:
         return f"{name} is not open"
     core = relay.core

@@ -206,6 +206,38 @@ class System:
             if name.startswith("follower:")
         ]
 
+    @property
+    def guests(self) -> dict[str, tuple[Actor, Any]]:
+        """The host and the service of each running guest, by name."""
+        return {
+            service.name: (actor, service)
+            for name, actor in self.actors.items()
+            if name.startswith(HOST_PREFIX) and actor.up.is_set()
+            for service in actor.service.guests.running()
+        }
+
+    def find(self, name: str) -> tuple[Actor, Any] | None:
+        """Return the actor whose process runs this name, and the service, which is None before its first start."""
+        actor = self.actors.get(name)
+        return self.guests.get(name) or (None if actor is None else (actor, actor.service))
+
+    def service(self, name: str) -> Any:
+        """Return the service of an actor or guest, or None."""
+        return found[1] if (found := self.find(name)) else None
+
+    def crash_guest(self, name: str) -> None:
+        """Make a guest fail as after a fault. Its host keeps running."""
+        actor, service = self.guests[name]
+        context = contextvars.copy_context()
+        context.run(running.set, actor.process)
+        context.run(service.around.crash, Unreachable(name, "a simulated fault"))
+
+    def guest_crashed(self, name: str, error: BaseException) -> None:
+        """Record a guest's failure. This stands in for the log."""
+        self.crashes.append(f"{name}: {type(error).__name__}: {error}")
+        where = "" if isinstance(error, Error) else "".join(traceback.format_exception(error)[-4:])
+        self.note(f"crash of the guest {self.crashes[-1]}\n{where}".strip())
+
     def settings_on(self, node: Node) -> Settings:
         """Each node has a disk of its own."""
         return msgspec.structs.replace(self.settings, data_dir=str(self.directory / node.name))
@@ -253,10 +285,11 @@ class System:
             self._die(actor.process)
 
     def kill(self, name: str, *, power: bool = False) -> None:
-        """As SIGKILL, or as if its machine lost power; Ray starts it anew."""
-        actor = self.actors.get(name)
+        """As SIGKILL, or as if its machine lost power; Ray starts it anew. A guest takes its host with it."""
+        actor = self.actors.get(name) or self.guests.get(name, (None,))[0]
         if actor is None or actor.process is None or not actor.process.alive:
             return
+        name = actor.name
         actor.up.clear()
         self._die(actor.process, power=power)
         self._soon(self.loop.random.uniform(*RESTART_SECONDS), name)

@@ -294,3 +294,38 @@ async def check(driver: Driver, ledger: Ledger) -> None:
         there = await _rows(copy.prepare("SELECT n FROM t"))
         if there != found:
             raise Violation(f"{ledger.name} has {there} in {region}, and its primary {found}")
+
+
+async def move(driver: Driver, name: str, chance: Random, times: int) -> None:
+    """Move a database from a host to dedicated actors and back, while it is in use."""
+    for number in range(times):
+        await asyncio.sleep(chance.uniform(0.5, 5))
+        with contextlib.suppress(Error):
+            await driver.around.call(REGISTRY, "set_placement", name, ("dedicated", "shared")[number % 2])
+
+
+async def visit_tenants(driver: Driver, tenants: list[Ledger], chance: Random, times: int) -> None:
+    """Write to more databases than the hosts can keep open."""
+    for number in range(times):
+        ledger = chance.choice(tenants)
+        database = await prepared(driver, ledger.name)
+        try:
+            await database.prepare("INSERT INTO t VALUES (?)").bind(number).run(timeout=10.0)
+        except Error as error:
+            (ledger.unknown if isinstance(error, OutcomeUnknown) else ledger.refused).add(number)
+        else:
+            ledger.acknowledged.add(number)
+        await asyncio.sleep(chance.uniform(0, 1))
+
+
+async def check_tenant(driver: Driver, ledger: Ledger) -> None:
+    """Check that a tenant's database has its own writes, and no other tenant's."""
+    database = await prepared(driver, ledger.name)
+    while True:
+        with contextlib.suppress(Error):
+            found = await _rows(database.prepare("SELECT n FROM t"))
+            break
+        await asyncio.sleep(limits.RETRY_SECONDS)
+    ledger.check(found, "the end", ledger.acknowledged)
+    if foreign := set(found) - ledger.acknowledged - ledger.unknown:
+        raise Violation(f"{ledger.name} has rows that were never written to it: {sorted(foreign)}")
