@@ -15,6 +15,7 @@ from pathlib import Path
 from rich.console import Console
 from tests.chaos import inside
 from tests.chaos.campaign import Grounds, Report, run
+from tests.cluster.several_nodes import NODES, SeveralNodes
 
 import raylite
 from raylite.actors.cluster import handles
@@ -22,6 +23,7 @@ from raylite.actors.cluster.system import read_cluster_file
 from raylite.router.client.background import background
 
 DELETE_SECONDS = 60.0
+NEIGHBOURS = 8
 
 
 def main() -> None:
@@ -31,13 +33,17 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10.0, help="begin no more after so long")
     parser.add_argument("--seconds", type=float, default=60.0, help="of faults in each campaign")
     parser.add_argument("--histories", type=Path, help="folder for histories, a new one unless given")
+    parser.add_argument(
+        "--hosts", action="store_true", help="run in hosts, beside other databases, with moves"
+    )
+    parser.add_argument("--nodes", action="store_true", help="run on five Ray nodes instead of one")
     given = parser.parse_args()
     console = Console(soft_wrap=True, highlight=False)
     reports: list[Report] = []
     histories = (given.histories or Path(tempfile.mkdtemp(prefix="raylite-histories-"))).resolve()
     histories.mkdir(parents=True, exist_ok=True)
     with ExitStack() as undo:
-        grounds = _system(histories, undo)
+        grounds = _system(histories, undo, hosts=given.hosts, several_nodes=given.nodes)
         until = time.monotonic() + 60 * given.minutes
         while not reports or time.monotonic() < until:
             reports.append(campaign(given.seed + len(reports), given.seconds, grounds, console))
@@ -46,7 +52,7 @@ def main() -> None:
     sys.exit(1 if broken else 0)
 
 
-def _system(histories: Path, undo: ExitStack) -> Grounds:
+def _system(histories: Path, undo: ExitStack, *, hosts: bool, several_nodes: bool) -> Grounds:
     """A running system whose actors meet rules; it ends with `undo`."""
     data, rules = (
         Path(undo.enter_context(tempfile.TemporaryDirectory(prefix=f"raylite-chaos-{kind}-")))
@@ -54,9 +60,16 @@ def _system(histories: Path, undo: ExitStack) -> Grounds:
     )
     os.environ.update(inside.environment(rules))
     inside.install_in_driver(rules, undo)
-    undo.callback(raylite.shutdown)
-    raylite.init(data_dir=data, hibernate=1.0)
-    return Grounds(data.resolve(), rules, histories)
+    options = {"hibernate": 1.0, "settings": {"placement": "shared" if hosts else "auto"}}
+    if several_nodes:
+        cluster = SeveralNodes(data.resolve(), **options)
+        undo.callback(cluster.stop)
+        disks = tuple(map(cluster.disk, NODES))
+    else:
+        undo.callback(raylite.shutdown)
+        raylite.init(data_dir=data, **options)
+        disks = (data.resolve(),)
+    return Grounds(disks, rules, histories, NEIGHBOURS if hosts else 0)
 
 
 def campaign(seed: int, seconds: float, grounds: Grounds, console: Console) -> Report:
@@ -82,9 +95,8 @@ def campaign(seed: int, seconds: float, grounds: Grounds, console: Console) -> R
 
 def _keep_logs(grounds: Grounds, name: str) -> Path:
     """Copies what all processes of the system have logged beside the histories; returns where to."""
-    running, kept = read_cluster_file(grounds.data), grounds.histories / f"{name}-logs"
-    assert running is not None, "the system still runs"
-    logs = Path(running.temp_dir or "/tmp/ray") / "session_latest" / "logs"
+    running, kept = read_cluster_file(grounds.data[0]), grounds.histories / f"{name}-logs"
+    logs = Path((running and running.temp_dir) or "/tmp/ray") / "session_latest" / "logs"
     shutil.copytree(logs, kept, symlinks=True, ignore_dangling_symlinks=True, dirs_exist_ok=True)
     return kept
 

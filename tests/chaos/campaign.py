@@ -7,12 +7,14 @@ import contextlib
 import random
 import time
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 from tests.chaos.clients import REGIONS, Clients
 from tests.chaos.faults import FOLLOWERS, Faults, Say, Setting
 from tests.chaos.history import Outcome, violations
+from tests.chaos.neighbours import Neighbours
 from tests.chaos.records import Asked, End, Fault, Record
 
 import raylite
@@ -38,11 +40,15 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Grounds(msgspec.Struct, frozen=True):
-    """Folders of campaigns. data: of the system; rules: see `rules`; histories: where they are written."""
+    """Folders of campaigns. data: of each node; rules: see `rules`; histories: where they are written.
 
-    data: Path
+    neighbours: the number of further databases that share the hosts, none of which may lose a write.
+    """
+
+    data: tuple[Path, ...]
     rules: Path
     histories: Path
+    neighbours: int = 0
 
 
 async def run(name: str, seed: int, seconds: float, grounds: Grounds, say: Say) -> Report:
@@ -67,8 +73,11 @@ async def _run(name: str, seed: int, seconds: float, grounds: Grounds, record: R
     chance = random.Random(seed)
     databases = {one: await raylite.connect_async(name, region=one) for one in REGIONS}
     entry: DatabaseEntry = await handles.call(REGISTRY, "lookup", name)
-    setting = Setting(name, entry.database_id, REGIONS, grounds.data, grounds.rules)
+    setting = Setting(
+        name, entry.database_id, REGIONS, grounds.data, grounds.rules, moves=bool(grounds.neighbours)
+    )
     clients = Clients(databases, random.Random(seed + 1), lambda one: record.add(Asked(one)))
+    neighbours = await Neighbours.start(name, grounds.neighbours, random.Random(seed + 2))
     faults = Faults(setting, chance, tell, clients.quiet)
     try:
         while time.monotonic() - began < seconds:
@@ -78,12 +87,13 @@ async def _run(name: str, seed: int, seconds: float, grounds: Grounds, record: R
         await faults.end()
     wrong = [*faults.wrong, *await _healed(name, clients), *clients.late]
     await clients.stop()
+    wrong += await neighbours.stop(HEAL_SECONDS)
     rows = [
         (int(str(client)), int(str(n)))
         for client, n in await databases[REGIONS[0]].prepare("SELECT * FROM t").raw()
     ]
     wrong += violations([*clients.operations, *faults.forks], rows)
-    wrong += await _copies(name, databases[REGIONS[0]]) + await _followers()
+    wrong += await _copies(name, [*databases.values()]) + await _followers()
     writes = Counter(str(one.outcome) for one in clients.operations if one.is_write)
     writes["reads"] = sum(not one.is_write and one.outcome is Outcome.DONE for one in clients.operations)
     record.add(End(tuple(rows), tuple(wrong)))
@@ -118,12 +128,12 @@ async def _back(follower: str) -> list[str]:
         await asyncio.sleep(0.3)
 
 
-async def _copies(name: str, database: raylite.AsyncDatabase) -> list[str]:
+async def _copies(name: str, databases: Sequence[raylite.AsyncDatabase]) -> list[str]:
     """Every copy is whole, and at one bookmark the same; so is what cold storage gives.
 
     A primary that was stopped may be replaced just now, so whoever does not answer is asked again.
     """
-    until, awake = time.monotonic() + HEAL_SECONDS, asyncio.create_task(_keep_awake(database))
+    until, awake = time.monotonic() + HEAL_SECONDS, asyncio.create_task(_keep_awake(databases))
     try:
         while True:
             try:
@@ -136,11 +146,13 @@ async def _copies(name: str, database: raylite.AsyncDatabase) -> list[str]:
         awake.cancel()
 
 
-async def _keep_awake(database: raylite.AsyncDatabase) -> None:
-    """It falls asleep after a second without a query, while its replicas are still being started."""
+async def _keep_awake(databases: Sequence[raylite.AsyncDatabase]) -> None:
+    """Read in every region. The database would hibernate after a second, and hosted replicas start on demand."""
     while True:
         with contextlib.suppress(raylite.Error):
-            await database.prepare("SELECT 1").run()
+            await databases[0].prepare("SELECT 1").run()
+            for database in databases:
+                await database.with_session().prepare("SELECT 1").run()
         await asyncio.sleep(0.3)
 
 

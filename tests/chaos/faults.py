@@ -25,6 +25,7 @@ import raylite
 from raylite.actors.cluster import handles
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.hosting import is_copy
 from raylite.policies.status import ActorStatus, Verified
 
 Say = Callable[[str], None]
@@ -36,13 +37,15 @@ FOLLOWERS = tuple(f"follower:{number}" for number in range(5))
 
 
 class Setting(msgspec.Struct, frozen=True):
-    """Where a campaign takes place. folder: of the system's data; rules: of the file of `rules`."""
+    """Where a campaign takes place. folders: of the nodes' data, the first with cold storage; rules: of the file of
+    `rules`; moves: whether the database moves between hosts and dedicated actors."""
 
     database: str
     database_id: str
     regions: Sequence[str]
-    folder: Path
+    folders: Sequence[Path]
     rules: Path
+    moves: bool = False
 
     @property
     def primary(self) -> str:
@@ -50,17 +53,17 @@ class Setting(msgspec.Struct, frozen=True):
         return f"primary:{self.database}"
 
     def place(self, actor: str) -> Path:
-        """The directory of one of its copies, or of a follower."""
+        """The directory of one of its copies, or of a follower. Of several nodes' directories, the newest."""
         role, _, rest = actor.partition(":")
-        if role == "follower":
-            return self.folder / "followers" / rest
         name = role if role == "primary" else f"replica-{rest.rpartition(':')[2]}"
-        return self.folder / "databases" / self.database_id / name
+        within = Path("followers", rest) if role == "follower" else Path("databases", self.database_id, name)
+        places = [folder / within for folder in self.folders]
+        return max(places, key=lambda place: place.stat().st_mtime if place.exists() else 0.0)
 
     @property
     def archive(self) -> Path:
         """Its part of cold storage."""
-        return self.folder / "cold" / "databases" / self.database_id
+        return self.folders[0] / "cold" / "databases" / self.database_id
 
 
 class Faults:
@@ -89,6 +92,8 @@ class Faults:
             self._flip_journal: 6, self._flip_copy: 5, self._flip_object: 3,
             self._lose_disk: 5, self._rest: 5, self._fork: 4,
         }  # fmt: skip
+        if setting.moves:
+            self._kinds[self._move] = 12
 
     async def one(self) -> None:
         """One fault, of one actor or of several. What it needs of chance does not depend on what happened before."""
@@ -155,7 +160,8 @@ class Faults:
         other = tuple(name for name in chance.choice(others) if name not in one)
         ways = chance.choice(("both", "both", "out", "in", "break"))
         seconds = chance.uniform(0.2, 8.0)
-        cut = Cut(tuple(one), other, time.monotonic() + seconds, ways != "in", ways != "out", ways == "break")
+        one, other = await _processes(one), await _processes(other)
+        cut = Cut(one, other, time.monotonic() + seconds, ways != "in", ways != "out", ways == "break")
         self._add(cut)
         self._did(f"cut {ways}", f"{', '.join(one)} from {', '.join(other) or 'all'} for {seconds:.1f} s")
 
@@ -174,7 +180,7 @@ class Faults:
             chance.choice(SECONDS),
             [*FOLLOWERS, self._setting.primary, self._replica(chance)],
         )
-        for actor in chance.sample([*everybody, "registry"], chance.choice((1, 2, 4))):
+        for actor in await _processes(chance.sample([*everybody, "registry"], chance.choice((1, 2, 4)))):
             jump, rate = chance.choice(JUMPS_SECONDS), chance.choice(RATES)
             self._add(Clock(actor, time.monotonic() + seconds, jump * 1_000_000, rate))
             self._did("clock", f"{actor} by {jump:+} s, at {rate} for {seconds} s")
@@ -197,6 +203,14 @@ class Faults:
                     return
                 await asyncio.sleep(chance.uniform(0.1, 0.5))
             self.counts["no rest"] += 1
+
+    async def _move(self, chance: random.Random) -> None:
+        """Start a move to a dedicated actor or back. The next faults meet it halfway."""
+        with contextlib.suppress(raylite.Error):
+            is_hosted = await handles.call("registry", "locate", self._setting.primary)
+            placement = "dedicated" if is_hosted else "shared"
+            await handles.call("registry", "set_placement", self._setting.database, placement)
+            self._did(f"move to {placement}", self._setting.database)
 
     async def _fork(self, chance: random.Random) -> None:
         """A database that begins as this one is: it has what a read of the primary would have shown."""
@@ -292,6 +306,18 @@ class Faults:
 
 def _role(actor: str) -> str:
     return actor.partition(":")[0]
+
+
+async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
+    """Return the actors' names, with each guest replaced by its host."""
+
+    async def process(actor: str) -> str:
+        with contextlib.suppress(raylite.Error):
+            if is_copy(actor):
+                return await handles.call("registry", "locate", actor, seconds=1) or actor
+        return actor
+
+    return tuple(await asyncio.gather(*map(process, actors)))
 
 
 async def _pid_of(actor: str) -> int | None:

@@ -39,7 +39,7 @@ def install() -> None:
     world = World(Path(os.environ[FOLDER_VARIABLE]))
 
     def named(name: str, region: str, key: bytes) -> Identity:
-        world.me = name
+        world.me = world.me or name  # a guest meets the rules of its host
         return Identity(name, region, key)
 
     _put(service, Identity=named, connect=dialling(world))

@@ -30,7 +30,7 @@ LATER: Mapping[str, str] = {"f": "weur"}
 class SeveralNodes:
     """A Ray cluster of which the first node is the head; raylite is started by this process, which joins that."""
 
-    def __init__(self, disks: Path, order: str = "abcde") -> None:
+    def __init__(self, disks: Path, order: str = "abcde", **options: Any) -> None:
         self._disks, self._nodes = disks, dict[str, Any]()
         self._environment = pytest.MonkeyPatch()
         self._environment.setenv("RAY_AUTH_MODE", "token")
@@ -42,7 +42,7 @@ class SeveralNodes:
             for name in order:
                 self.add(name)
         self._ray.wait_for_nodes()
-        raylite.init(self._ray.address, data_dir=self.disk(order[0]))
+        raylite.init(self._ray.address, data_dir=self.disk(order[0]), **options)
 
     def disk(self, name: str) -> Path:
         """The data directory of a node."""
