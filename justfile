@@ -84,6 +84,10 @@ failover *args:
 awake *args:
     uv run --locked --all-extras python -m benchmarks.awake {{args}}
 
+# measure 1,000 databases in hosts beside PostgreSQL, e.g. `just tenants --total 50000`
+tenants *args:
+    uv run --locked --all-extras python -m benchmarks.tenants {{args}}
+
 # measure what hibernating databases cost and how fast they wake, e.g. `just hibernation --databases 1000`
 hibernation *args:
     uv run --locked --all-extras python -m benchmarks.hibernation {{args}}

@@ -119,6 +119,15 @@ class Postgres:
         for connection in self._connections:
             await connection.close()
 
+    async def first_write(self, name: str) -> None:
+        """Create a database, connect to it and create a table."""
+        if not self._connections:
+            await self._prepared(0, "SELECT 1")
+        await self._connections[0].execute(f'CREATE DATABASE "{name}"')
+        connection = await asyncpg.connect(host=str(self._folder), user="postgres", database=name)
+        await connection.execute("CREATE TABLE t (a bigint)")
+        await connection.close()
+
     async def _prepared(self, number: int, sql: str) -> Any:
         connection = await asyncpg.connect(host=str(self._folder), port=5432 + number, user="postgres")
         self._connections.append(connection)
@@ -278,6 +287,20 @@ def running(folder: Path) -> Generator[Sequence[Peer]]:
         yield peers
     finally:
         for peer in peers:
+            peer.stop()
+
+
+@contextmanager
+def postgres(folder: Path) -> Generator[Postgres | None]:
+    """Run PostgreSQL alone. Yield None if it is not installed."""
+    programs = _postgres_programs()
+    peer = None if programs is None else Postgres(programs, _own(folder / "postgres"))
+    try:
+        if peer is not None:
+            peer.start()
+        yield peer
+    finally:
+        if peer is not None:
             peer.stop()
 
 

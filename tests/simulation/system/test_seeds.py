@@ -25,7 +25,7 @@ def test_a_seed_always_does_the_same_also_in_another_process() -> None:
     here = play(7, everything)
     there = subprocess.run(
         [sys.executable, "-m", "tests.simulation.system", "--seed", "7"],
-        cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1", "PYTHONPATH": os.pathsep.join((str(ROOT / "src"), str(ROOT)))},
+        cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1", "PYTHONPATH": f"{ROOT}/src{os.pathsep}{ROOT}"},
         capture_output=True, text=True, check=True, timeout=500,
     )  # fmt: skip
     assert f"trace {here.trace & (1 << 64) - 1:016x}" in there.stdout

@@ -1,0 +1,1 @@
+"""The cost of many databases on one node."""
