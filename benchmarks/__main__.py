@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 import raylite
-from benchmarks.peers import TEXT, Once, Peer, running
+from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.router.client import api
@@ -67,6 +67,10 @@ class Raylite:
         """See `Peer`."""
         return reads(self._database)
 
+    async def primary_reader(self) -> Once:
+        """See `Peer`."""
+        return self._database.prepare("SELECT * FROM t WHERE rowid = 1").all
+
     async def counter(self) -> Once:
         """See `Peer`; a replica is asked."""
         statement = self._database.with_session().prepare("SELECT max(rowid) AS n FROM t")
@@ -77,12 +81,12 @@ class Raylite:
         session = self._database.with_session()
 
         async def transact() -> None:
+            source, target = two_accounts()
             async with session.transaction() as tx:
-                count = tx.prepare("SELECT count(*) FROM t WHERE rowid = ?")
-                row = (await tx.prepare("INSERT INTO t VALUES (?, ?)").bind(1, TEXT).run()).meta.last_row_id
-                await count.bind(row).all()
-                await tx.prepare("UPDATE t SET a = 2 WHERE rowid = ?").bind(row).run()
-                await count.bind(row).all()
+                add = tx.prepare("UPDATE accounts SET balance = balance + ? WHERE id = ?")
+                await tx.prepare("SELECT balance FROM accounts WHERE id = ?").bind(source).all()
+                await add.bind(-1, source).run()
+                await add.bind(1, target).run()
 
         return transact
 
@@ -178,6 +182,8 @@ async def measure(
     """Run and print everything. Return the comparison and the bulk figures."""
     stream = await raylite.connect_async("bench", create=True)
     await stream.exec("CREATE TABLE IF NOT EXISTS t (a INTEGER, b TEXT)")
+    await stream.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
+    await stream.prepare("INSERT INTO accounts VALUES (?, 0)").run_many([(one,) for one in range(ACCOUNTS)])
     entry = await handles.call("registry", "lookup", "bench")
     settings = await asyncio.to_thread(api.settings)
     plain, streaming = Runtime(settings, streams=False), Runtime(settings)
@@ -212,7 +218,7 @@ class Turns(msgspec.Struct):
     """What one system did in each of its rounds. Milliseconds of one client; calls a second of several.
 
     cpu_ms: processor time of all processes for each of several clients' writes, clients included; lag_ms: until a copy
-    shows a write; transaction_ms, transactions: the same as for writes, of four statements.
+    shows a write; transaction_ms, transactions: the same as for writes, of transfers.
     """
 
     system: str
@@ -225,6 +231,7 @@ class Turns(msgspec.Struct):
     lag_ms: list[float] = []
     transaction_ms: list[float] = []
     transactions: list[float] = []
+    primary_read_ms: list[float] = []
 
 
 async def in_turns(peers: Sequence[Peer], sessions: int = SESSIONS) -> list[Turns]:
@@ -232,13 +239,16 @@ async def in_turns(peers: Sequence[Peer], sessions: int = SESSIONS) -> list[Turn
     found = [Turns(peer.name, peer.setup) for peer in peers]
     writers = [[await peer.writer() for _ in range(sessions)] for peer in peers]
     readers = [[await peer.reader() for _ in range(sessions)] for peer in peers]
+    primary_readers = [await peer.primary_reader() for peer in peers]
     counters = [await peer.counter() for peer in peers]
     transactors = [[await peer.transactor() for _ in range(sessions)] for peer in peers]
     for _ in range(ROUNDS):
-        each = zip(found, writers, readers, counters, transactors, strict=True)
-        for turns, write, read, count, transact in each:
+        each = zip(found, writers, readers, primary_readers, counters, transactors, strict=True)
+        for turns, write, read, read_primary, count, transact in each:
             turns.write_ms.append(await one_round_ms(write[0]))
             turns.read_ms.append(await one_round_ms(read[0]))
+            if read_primary is not None:
+                turns.primary_read_ms.append(await one_round_ms(read_primary))
             if count is not None:
                 turns.lag_ms.append(await lag_ms(write[0], count))
             before = cpu_seconds()
@@ -263,8 +273,9 @@ def show_turns(console: Console, found: Sequence[Turns], sessions: int = SESSION
         f"{sessions} sessions: writes/s",
         "CPU ms",
         "reads/s",
-        "transaction ms",
-        f"{sessions}: transactions/s",
+        "transfer ms",
+        f"{sessions}: transfers/s",
+        "primary read ms",
     )
     table = Table(*columns, title=f"In turns, medians of {ROUNDS} rounds")
     figures = [
@@ -277,6 +288,7 @@ def show_turns(console: Console, found: Sequence[Turns], sessions: int = SESSION
             one.reads,
             one.transaction_ms,
             one.transactions,
+            one.primary_read_ms,
         )
         for one in found
     ]

@@ -46,6 +46,9 @@ class Http:
     async def counter(self) -> None:
         """See `Peer`."""
 
+    async def primary_reader(self) -> None:
+        """See `Peer`."""
+
     async def transactor(self) -> None:
         """See `Peer`; D1 has no transactions that a caller holds open."""
 

@@ -7,6 +7,7 @@ left out.
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import socket
 import subprocess
@@ -23,10 +24,16 @@ import redis.asyncio as _redis
 COPIES = 5
 CONFIRMING = 3
 TEXT = "x" * 100
+ACCOUNTS = 100
 
 Once = Callable[[], Awaitable[object]]
 redis: Any = _redis  # its types say of each command that it may be synchronous
 grpc_aio: Any = _grpc_aio  # it has no types
+
+
+def two_accounts() -> list[int]:
+    """Return two random accounts in ascending order, so that concurrent transfers cannot deadlock."""
+    return sorted(random.sample(range(ACCOUNTS), 2))
 
 
 class Peer(Protocol):
@@ -43,12 +50,16 @@ class Peer(Protocol):
         """Reads a row at a copy, by a connection of its own."""
         ...
 
+    async def primary_reader(self) -> Once | None:
+        """Return a function that reads one row at the primary, or None if this system is not measured there."""
+        ...
+
     async def counter(self) -> Once | None:
         """Tells how many rows a copy shows; None if that is not asked of this system."""
         ...
 
     async def transactor(self) -> Once | None:
-        """Reads and writes in one transaction of four statements; None for a system that has none of such."""
+        """Return a function that runs one transfer, or None if the system has no interactive transactions."""
         ...
 
     async def leave(self) -> None:
@@ -83,6 +94,8 @@ class Postgres:
         self._sql("SELECT pg_reload_conf()")
         self._sql("CREATE TABLE t (id bigserial PRIMARY KEY, a bigint, b text)")
         self._sql(f"INSERT INTO t (a, b) VALUES (1, '{TEXT}')")
+        self._sql("CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint)")
+        self._sql(f"INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS - 1}), 0")
 
     async def writer(self) -> Once:
         """See `Peer`."""
@@ -94,23 +107,27 @@ class Postgres:
         statement = await self._prepared(1, "SELECT * FROM t WHERE id = $1")
         return lambda: statement.fetch(1)
 
+    async def primary_reader(self) -> Once:
+        """See `Peer`."""
+        statement = await self._prepared(0, "SELECT * FROM t WHERE id = $1")
+        return lambda: statement.fetch(1)
+
     async def counter(self) -> Once:
         """See `Peer`; a hot standby is asked."""
         return (await self._prepared(1, "SELECT max(id) FROM t")).fetchval
 
     async def transactor(self) -> Once:
         """See `Peer`."""
-        count = await self._prepared(0, "SELECT count(*) FROM t WHERE id = $1")
+        balance = await self._prepared(0, "SELECT balance FROM accounts WHERE id = $1 FOR UPDATE")
         connection = self._connections[-1]
-        insert = await connection.prepare("INSERT INTO t (a, b) VALUES ($1, $2) RETURNING id")
-        update = await connection.prepare("UPDATE t SET a = 2 WHERE id = $1")
+        add = await connection.prepare("UPDATE accounts SET balance = balance + $1 WHERE id = $2")
 
         async def transact() -> None:
+            source, target = two_accounts()
             async with connection.transaction():
-                row = await insert.fetchval(1, TEXT)
-                await count.fetch(row)
-                await update.fetch(row)
-                await count.fetch(row)
+                await balance.fetch(source)
+                await add.fetch(-1, source)
+                await add.fetch(1, target)
 
         return transact
 
@@ -194,7 +211,7 @@ class Redis:
     async def counter(self) -> None:
         """See `Peer`."""
 
-    transactor = counter
+    transactor = primary_reader = counter
 
     async def leave(self) -> None:
         """See `Peer`."""
@@ -250,7 +267,7 @@ class Etcd:
     async def counter(self) -> None:
         """See `Peer`."""
 
-    transactor = counter
+    transactor = primary_reader = counter
 
     async def leave(self) -> None:
         """See `Peer`."""

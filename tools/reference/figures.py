@@ -18,10 +18,11 @@ _MARKED = re.compile(r"(<!-- figures: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTA
 _LATENCIES = {
     "write_ms": "Write",
     "read_ms": "Read",
-    "transaction_ms": "Transaction",
+    "primary_read_ms": "Read at the primary",
+    "transaction_ms": "Transfer",
     "lag_ms": "Replica lag",
 }
-_RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transactions/s"}
+_RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transfers/s"}
 
 
 def fill(text: str, results: Results) -> str:
@@ -60,7 +61,7 @@ def _headline(results: Results) -> str:
         ("Read, in-process replica", "read_ms", "raylite"),
         ("Read, remote replica", "read_ms", "raylite, remote reads"),
         (f"Writes/s, {run['sessions']} clients", "writes", "raylite"),
-        (f"Transactions/s, {run['sessions']} clients", "transactions", "raylite"),
+        (f"Transfers/s, {run['sessions']} clients", "transactions", "raylite"),
     ]
     return table(
         ("", "raylite", "PostgreSQL"),
