@@ -93,7 +93,9 @@ class Frames:
         return Frame(kind, number, memoryview(data)[at + HEADER.size : end])
 
 
-def append_frame(buffer: bytearray, kind: int, number: int, payload: bytes = b"") -> None:
+def append_frame(
+    buffer: bytearray, kind: int, number: int, payload: bytes | bytearray | memoryview = b""
+) -> None:
     """Put a frame with these payload bytes at the end of `buffer`."""
     buffer += HEADER.pack(_LEAST + len(payload), kind, number)
     buffer += payload

@@ -15,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -55,13 +55,26 @@ _TICK_SECONDS = 0.001
 """The resolution of uvloop's timers: a write that is due so soon leaves with those that are due."""
 
 
+class Flushable(Protocol):
+    """A buffer that a `Cork` flushes."""
+
+    def flush(self) -> None:
+        """Write what is queued."""
+
+
 class Cork:
     """Holds back what the connections that share it queue: each sends all in one write.
 
-    That leaves with the next `flush`, at the latest in the next turn of the event loop.
+    That leaves with the next `flush`, at the latest in the next turn of the event loop. Trunks are flushed
+    last, because the connections on their channels write into them.
+
+    Attributes:
+        holds_trunks: Set while a trunk handles a batch of frames. `flush` then leaves all trunks for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.holds_trunks = False
+        self._trunks: deque[Flushable] = deque()
         self._loop = loop
         self._queued: list[Outgoing] = []
 
@@ -71,17 +84,29 @@ class Cork:
             self._loop.call_soon(self.flush)
         self._queued.append(outgoing)
 
+    def add_trunk(self, trunk: Flushable) -> None:
+        """Flush this trunk after the connections."""
+        if not self._trunks:
+            self._loop.call_soon(self.flush)
+        self._trunks.append(trunk)
+
     def flush(self) -> None:
         """What is queued by now leaves. If one connection raises, the others go on in the next turn."""
-        if not self._queued:
-            return
-        queued, self._queued = deque(self._queued), []
-        try:
-            while queued:
-                queued.popleft().flush()
-        finally:
-            for outgoing in queued:
-                self.add(outgoing)
+        if self._queued:
+            queued, self._queued = deque(self._queued), []
+            try:
+                while queued:
+                    queued.popleft().flush()
+            finally:
+                for outgoing in queued:
+                    self.add(outgoing)
+        if self._trunks and not self.holds_trunks:
+            try:
+                while self._trunks:
+                    self._trunks.popleft().flush()
+            finally:
+                if self._trunks:
+                    self._loop.call_soon(self.flush)
 
 
 class Outgoing:
@@ -127,6 +152,12 @@ class Outgoing:
                 raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
         if mine:
             self._last = number
+        if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
+            self.flush()
+
+    def queue_bytes(self, kind: int, number: int, payload: bytes | bytearray | memoryview) -> None:
+        """Add a frame of a trunk. The trunk must call `flush`."""
+        append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
@@ -210,8 +241,8 @@ class Connection(asyncio.Protocol):
         self._replies: dict[int, _Waiting] = {}
         self._pongs: dict[int, asyncio.Future[None]] = {}
         self._unsent: deque[tuple[int, Payload | None, int]] = deque()
-        self._tasks: set[asyncio.Future[Payload | None]] = set()
-        self._reading = True
+        self._tasks: dict[asyncio.Future[Payload | None], None] = {}
+        self._reading, self._is_fenced = True, False
         self._writable = asyncio.Event()
         self._writable.set()
         self._reason: str | None = None
@@ -306,6 +337,33 @@ class Connection(asyncio.Protocol):
         """Call `callback` with the reason soon after the connection has ended."""
         self._closed.add_done_callback(lambda closed: callback(closed.result()))
 
+    def on_finished(self, callback: Callable[[], object]) -> None:
+        """Call `callback` soon after the connection has ended and the coroutines of its handlers have returned."""
+
+        def check(_: object) -> None:
+            if all(task.done() for task in self._tasks):
+                callback()
+            else:
+                asyncio.gather(*self._tasks, return_exceptions=True).add_done_callback(check)
+
+        self._closed.add_done_callback(check)
+
+    def fence(self, actor: str, reason: str) -> None:
+        """Reject all further requests with `Unreachable`, and send only errors in response to earlier ones.
+
+        Responses that are already queued still leave, and this side can still send requests.
+        """
+
+        def reject(connection: Connection, payload: Payload) -> None:
+            raise Unreachable(actor, reason)
+
+        self._handler, self._is_fenced = reject, True
+
+    def refused(self, reason: str) -> None:
+        """End a connection of which the peer has received nothing. Pending requests fail with `Unreachable`."""
+        self._outgoing.sent = 0
+        self.abort(reason)
+
     def close(self, reason: str = "the connection was closed by the calling process") -> None:
         """End it: whatever waits for a reply gets an error; queued bytes may still leave; handlers go on."""
         if self._reason is None:
@@ -322,11 +380,18 @@ class Connection(asyncio.Protocol):
 
     async def stop(self) -> None:
         """Close it, cancel the coroutines that its handlers returned, and wait for all of it."""
+        self.shut_down()
+        await self.wait_stopped()
+
+    def shut_down(self) -> None:
+        """Close the connection, and cancel the coroutines of its handlers except the calling one."""
         self.close("the connection was closed for a shutdown")
-        tasks = self._tasks - {asyncio.current_task()}
-        for task in tasks:
+        for task in self._other_tasks():
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def wait_stopped(self) -> None:
+        """Wait for the end of what `shut_down` has begun."""
+        await asyncio.gather(*self._other_tasks(), return_exceptions=True)
         await self._gone.wait()
 
     # Called by the transport
@@ -386,6 +451,9 @@ class Connection(asyncio.Protocol):
             self._crash(error)
         else:
             self._cork.flush()
+
+    def _other_tasks(self) -> list[asyncio.Future[Payload | None]]:
+        return [task for task in self._tasks if task is not asyncio.current_task()]
 
     def _refusal(self) -> Error | None:
         """Why no request can be sent now; without a backlog its bytes need not be counted."""
@@ -449,8 +517,8 @@ class Connection(asyncio.Protocol):
             return
         future = asyncio.ensure_future(answer)
         if future is not answer:
-            self._tasks.add(future)
-            future.add_done_callback(self._tasks.discard)
+            self._tasks[future] = None
+            future.add_done_callback(self._tasks.pop)
         future.add_done_callback(partial(self._served, number))
 
     def _served(self, number: int, future: asyncio.Future[Payload | None]) -> None:
@@ -475,6 +543,8 @@ class Connection(asyncio.Protocol):
         if self._outgoing.paused:
             self._unsent.append((number, reply, kind))
             return
+        if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
+            reply = to_failure(stopped_before_reply())
         if reply is None and kind == REPLY:
             kind = EMPTY
         try:
@@ -515,6 +585,11 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor, reason))
         self._writable.set()
         self._closed.set_result(reason)
+
+
+def stopped_before_reply() -> NoReply:
+    """Return the error that a fenced actor sends instead of a result."""
+    return NoReply("the actor stopped before it responded", "it had already started to run the request")
 
 
 def _expire(waiting: asyncio.Future[_T], error: Error) -> None:

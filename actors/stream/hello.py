@@ -1,6 +1,6 @@
 """How two processes greet each other: who they are, and that both hold this system's key. No I/O.
 
-    dialler  HELLO    who I am, whom I expect here, 32 random bytes
+    dialler  HELLO    who I am, whom I expect here, whether this is a trunk, 32 random bytes
     listener WELCOME  mac, who I am, 32 random bytes     (or REFUSAL, a reason in words)
     dialler  PROOF    mac
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 import hmac
 import ssl
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -33,6 +33,8 @@ _MAGIC: Final = int.from_bytes(b"raylite", "big")
 _NUMBER: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
+STOPPED: Final = "the actor has stopped"
+"""The reason of the `Unreachable` error with which a fenced actor rejects a connection or a request."""
 
 
 def derive_key(token: bytes, system_id: str) -> bytes:
@@ -69,12 +71,22 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """Where an actor listens: IP address or name, port, the actor's name and region."""
+    """Where an actor listens.
+
+    Attributes:
+        host: The IP address or DNS name.
+        host_actor: The name of the host that listens there, if the actor is its guest. Otherwise "".
+    """
 
     host: str
     port: int
     actor: str
     region: str
+    host_actor: str = ""
+
+    def of_process(self) -> Endpoint:
+        """Return the endpoint of the actor that owns the listener."""
+        return Endpoint(self.host, self.port, self.host_actor, self.region) if self.host_actor else self
 
     def __str__(self) -> str:
         return f"{self.actor} at {self.host}:{self.port}"
@@ -88,6 +100,7 @@ class _Greeting(msgspec.Struct, frozen=True, array_like=True):
     process: str
     nonce: bytes
     expects: str = ""
+    is_trunk: bool = False
 
     def peer(self) -> Peer:
         return Peer(self.actor, self.region, self.process)
@@ -96,10 +109,10 @@ class _Greeting(msgspec.Struct, frozen=True, array_like=True):
 _GREETING: Final = msgspec.msgpack.Decoder(_Greeting)
 
 
-def _greet(identity: Identity, expects: str = "") -> bytes:
+def _greet(identity: Identity, expects: str = "", *, is_trunk: bool = False) -> bytes:
     nonce = machine.here.token(_NONCE_BYTES)
     return msgspec.msgpack.encode(
-        _Greeting(identity.actor, identity.region, identity.process, nonce, expects)
+        _Greeting(identity.actor, identity.region, identity.process, nonce, expects, is_trunk)
     )
 
 
@@ -139,9 +152,9 @@ def _version_mismatch(listener: int, dialler: int) -> str:
 class Dialling:
     """The dialler's side of one hello."""
 
-    def __init__(self, identity: Identity, endpoint: Endpoint) -> None:
+    def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
-        self._hello = _greet(identity, endpoint.actor)
+        self._hello = _greet(identity, endpoint.actor, is_trunk=is_trunk)
 
     def hello(self) -> bytes:
         """What the dialler sends first."""
@@ -182,10 +195,16 @@ class Refused(Exception):
 
 
 class Listening:
-    """The listener's side of one hello."""
+    """The listener's side of one hello. `find` returns the identity of each actor that this listener serves.
 
-    def __init__(self, identity: Identity) -> None:
-        self._identity = identity
+    Attributes:
+        expected: The actor that the dialler asked for.
+        is_trunk: Whether the dialler asked for a trunk.
+    """
+
+    def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
+        self.expected, self.is_trunk = "", False
+        self._identity, self._find = identity, find or {identity.actor: identity}.get
         self._hello = b""
         self._welcome = b""
         self._peer = Peer("", "", "")
@@ -202,9 +221,13 @@ class Listening:
             raise Violation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _greeting(hello)
-        if greeting.expects != self._identity.actor:
+        self.expected, self.is_trunk = greeting.expects, greeting.is_trunk
+        identity = self._find(self.expected)
+        if identity is None and self.expected == self._identity.actor:
+            raise _refusal(STOPPED)
+        if identity is None:
             raise _refusal(f"the address now belongs to {self._identity.actor}")
-        self._hello, self._welcome, self._peer = hello, _greet(self._identity), greeting.peer()
+        self._hello, self._welcome, self._peer = hello, _greet(identity), greeting.peer()
         return _frame(WELCOME, self._own_mac(b"listener") + self._welcome)
 
     def _check(self, frame: Frame) -> Peer:

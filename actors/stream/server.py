@@ -1,7 +1,8 @@
 """The stream between the processes of actors: authenticated, framed, pipelined, without pickle.
 
 `Server.start` listens, `connect` dials; both give `Connection`s on which either side may ask. The cost is one small
-write per turn of the event loop and peer, however much is posted in it.
+write per turn of the event loop and peer, however much is posted in it. `connect_trunk` dials a socket that carries
+many connections. Every server accepts both kinds.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
+from typing import Generic, TypeVar, cast
 
 from raylite.actors import machine
 from raylite.actors.machine import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
+from raylite.actors.stream.group import ConnectionGroup, Party
 from raylite.actors.stream.hello import (
     Dialling,
     Endpoint,
@@ -30,6 +32,7 @@ from raylite.actors.stream.hello import (
     new_process_id,  # fmt: skip
     tls_from_environment,
 )
+from raylite.actors.stream.trunk import FindParty, Trunk
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 
@@ -39,6 +42,7 @@ __all__ = [
     "to_failure",
 ]  # fmt: skip
 
+_P = TypeVar("_P", Connection, Trunk)
 Distance = Callable[[str, str], float]
 """Seconds, one way, from the first region to the second: what each write of a connection is delayed by."""
 
@@ -52,38 +56,48 @@ def report_crash(error: BaseException) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Local:
-    """This side of every connection that it makes or takes."""
+    """This side of every socket that a process dials or accepts."""
 
-    identity: Identity
-    handler: Handler
-    on_crash: OnCrash
+    region: str
     distance: Distance | None
     cork: Cork
 
-    def open(self, transport: asyncio.Transport, frames: Frames, peer: Peer) -> Connection:
+    def open(self, party: Party, transport: asyncio.Transport, frames: Frames, peer: Peer) -> Connection:
         """The connection of a completed hello; bytes that came with the hello are read once it has an owner."""
-        seconds = 0.0 if self.distance is None else self.distance(self.identity.region, peer.region)
         connection = Connection(
-            transport, frames, peer, self.handler, self.on_crash, cork=self.cork, delay=seconds
+            transport, frames, peer, party.handler, party.on_crash, cork=self.cork, delay=self._delay(peer)
         )
         frames.limit = limits.FRAME_BYTES
+        party.connections.add(connection)
         end_when_silent(transport.get_extra_info("socket"))
         transport.set_protocol(connection)
         return connection
 
+    def open_trunk(
+        self, find: FindParty | None, transport: asyncio.Transport, frames: Frames, peer: Peer
+    ) -> Trunk:
+        """As `open`, for a trunk."""
+        trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
+        end_when_silent(transport.get_extra_info("socket"))
+        transport.set_protocol(trunk)
+        return trunk
+
+    def _delay(self, peer: Peer) -> float:
+        return 0.0 if self.distance is None else self.distance(self.region, peer.region)
+
 
 class Server:
-    """Listens for one actor; every connection that proves the key is served by the same handler.
+    """Listens for one actor and its guests. A connection that proves the key goes to the actor that it names.
 
     endpoint: where to reach it; refused: connections turned away before they had proven anything.
     """
 
-    def __init__(self, local: _Local) -> None:
-        self.endpoint = Endpoint("", 0, local.identity.actor, local.identity.region)
+    def __init__(self, party: Party, local: _Local, find_guest: FindParty) -> None:
+        self.endpoint = Endpoint("", 0, party.identity.actor, party.identity.region)
         self.refused = 0
-        self._local = local
-        self._greeting: dict[_Guest, None] = {}
-        self._connections: dict[Connection, None] = {}
+        self._party, self._local, self._find_guest = party, local, find_guest
+        self._greeting: dict[_Arrival, None] = {}
+        self._trunks: dict[Trunk, None] = {}
         self._listener: asyncio.Server | None = None
         self._beside: asyncio.Server | None = None
 
@@ -91,26 +105,36 @@ class Server:
     async def start(
         cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
         tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
+        connections: ConnectionGroup | None = None, find_guest: FindParty = lambda name: None,
     ) -> Server:  # fmt: skip
-        """A server that listens on `host`, on a free port unless one is given; raises OSError."""
+        """A server that listens on `host`, on a free port unless one is given; raises OSError.
+
+        The actor's own connections join `connections`. While that group is fenced, the server accepts no new ones.
+        """
         loop = asyncio.get_running_loop()
-        server = cls(_Local(identity, handler, on_crash, distance, cork or Cork(loop)))
+        party = Party(identity, handler, on_crash, connections or ConnectionGroup())
+        server = cls(party, _Local(identity.region, distance, cork or Cork(loop)), find_guest)
         context, limit = (None, None) if tls is None else (tls.server, limits.HELLO_SECONDS)
         listener = await loop.create_server(
-            lambda: _Guest(server, identity), host, port, ssl=context, ssl_handshake_timeout=limit
+            lambda: _Arrival(server, identity), host, port, ssl=context, ssl_handshake_timeout=limit
         )
         server._listener = listener
         bound: int = listener.sockets[0].getsockname()[1]
         beside = machine.here.listen_beside(host, bound) if tls is None else None
         if beside is not None:
-            server._beside = await loop.create_unix_server(lambda: _Guest(server, identity), sock=beside)
+            server._beside = await loop.create_unix_server(lambda: _Arrival(server, identity), sock=beside)
         server.endpoint = Endpoint(host, bound, identity.actor, identity.region)
         return server
 
     @property
     def connections(self) -> frozenset[Connection]:
         """The connections that are open now."""
-        return frozenset(connection for connection in self._connections if connection.is_open)
+        return frozenset(connection for connection in self._party.connections if connection.is_open)
+
+    @property
+    def trunks(self) -> tuple[Trunk, ...]:
+        """The trunks that are open now."""
+        return tuple(trunk for trunk in self._trunks if trunk.is_open)
 
     @property
     def greeting(self) -> int:
@@ -122,42 +146,71 @@ class Server:
         listeners = [one for one in (self._listener, self._beside) if one is not None]
         for one in listeners:
             one.close()
-        for guest in list(self._greeting):
-            guest.leave()
-        await asyncio.gather(*(connection.stop() for connection in self._connections))
+        for arrival in list(self._greeting):
+            arrival.leave()
+        self._party.connections.fence(self._party.identity.actor)
+        trunks = [*self._trunks]
+        for trunk in trunks:
+            trunk.close()
+        await self._party.connections.stop()
+        for trunk in trunks:
+            await trunk.wait_closed()
         for one in listeners:
             await one.wait_closed()
 
-    def arrived(self, guest: _Guest) -> None:
+    def arrived(self, arrival: _Arrival) -> None:
         """Count a connection without a hello; if there are too many, the one that has been silent for longest goes."""
-        self._greeting[guest] = None
+        self._greeting[arrival] = None
         if len(self._greeting) > limits.WAITING_HELLOS:
             next(iter(self._greeting)).leave()
 
-    def gone(self, guest: _Guest) -> None:
+    def gone(self, arrival: _Arrival) -> None:
         """A connection ended before its hello was complete."""
-        self._greeting.pop(guest, None)
+        self._greeting.pop(arrival, None)
         self.refused += 1
 
-    def admitted(self, guest: _Guest, transport: asyncio.Transport, frames: Frames, peer: Peer) -> None:
+    def admitted(
+        self, arrival: _Arrival, hello: Listening, transport: asyncio.Transport, frames: Frames, peer: Peer
+    ) -> None:
         """A connection proved itself."""
-        self._greeting.pop(guest, None)
-        connection = self._local.open(transport, frames, peer)
-        self._connections[connection] = None
-        connection.on_closed(lambda _: self._prune())
-        connection.read()
+        party = self.find(hello.expected)
+        if party is None:  # the actor stopped during the handshake
+            transport.abort()
+            return
+        self._greeting.pop(arrival, None)
+        if hello.is_trunk:
+            trunk = self._local.open_trunk(self.find, transport, frames, peer)
+            self._trunks[trunk] = None
+            trunk.on_closed(lambda: self._trunks.pop(trunk))
+            trunk.read()
+        else:
+            self._local.open(party, transport, frames, peer).read()
 
-    def _prune(self) -> None:
-        self._connections = dict.fromkeys(one for one in self._connections if one.is_open or not one.idle)
+    def find(self, actor: str) -> Party | None:
+        """Return the server's own actor or one of its guests, unless it is fenced."""
+        own = self._party
+        if own.connections.is_fenced:
+            return None
+        try:
+            party = own if actor == own.identity.actor else self._find_guest(actor)
+        except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
+            own.on_crash(error)
+            return None
+        return None if party is None or party.connections.is_fenced else party
+
+    def identity_of(self, actor: str) -> Identity | None:
+        """Return the identity of the actor that `find` returns."""
+        party = self.find(actor)
+        return None if party is None else party.identity
 
 
-class _Guest(asyncio.Protocol):
+class _Arrival(asyncio.Protocol):
     """A connection that has arrived and proven nothing yet: bounded in bytes, time and number."""
 
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
         self._frames = Frames(limits.HELLO_BYTES)
-        self._listening = Listening(identity)
+        self._listening = Listening(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -195,7 +248,7 @@ class _Guest(asyncio.Protocol):
             result = self._listening.take(frame)
             if isinstance(result, Peer):
                 self._rest()
-                self._server.admitted(self, self._transport, self._frames, result)
+                self._server.admitted(self, self._listening, self._transport, self._frames, result)
                 return
             self._transport.write(result)
 
@@ -207,21 +260,43 @@ class _Guest(asyncio.Protocol):
 async def connect(
     identity: Identity, endpoint: Endpoint, handler: Handler, *, on_crash: OnCrash = report_crash,
     tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
-    seconds: float = limits.CONNECT_SECONDS,
+    seconds: float = limits.CONNECT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
-    """An authenticated connection to that very actor, within `seconds`.
+    """An authenticated connection to that very actor, within `seconds`. It joins `connections`.
 
     Raises `Unauthorized` if the peer holds another key, and `Unreachable` if nobody answers there, another actor
     lives there, or it speaks another version.
     """
+    local = _Local(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
+    party = Party(identity, handler, on_crash, connections or ConnectionGroup())
+    return await _dial(Dialling(identity, endpoint), endpoint, partial(local.open, party), tls, seconds)
+
+
+async def connect_trunk(
+    identity: Identity,
+    endpoint: Endpoint,
+    *,
+    cork: Cork,
+    tls: Tls | None = None,
+    distance: Distance | None = None,
+) -> Trunk:
+    """Return an authenticated trunk to the process that listens at an endpoint. Raise as `connect`."""
+    opened = partial(_Local(identity.region, distance, cork).open_trunk, None)
+    dialling = Dialling(identity, endpoint, is_trunk=True)
+    return await _dial(dialling, endpoint, opened, tls, limits.CONNECT_SECONDS)
+
+
+async def _dial(
+    dialling: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _P],
+    tls: Tls | None, seconds: float,
+) -> _P:  # fmt: skip
     loop = asyncio.get_running_loop()
-    local = _Local(identity, handler, on_crash, distance, cork or Cork(loop))
-    ready: asyncio.Future[Connection] = loop.create_future()
+    ready: asyncio.Future[_P] = loop.create_future()
     ready.add_done_callback(lambda _: ready.cancelled() or ready.exception())  # so that nobody need await it
     context = None if tls is None else tls.client
     try:
         async with asyncio.timeout(seconds):
-            caller = partial(_Caller, local, endpoint, ready)
+            caller = partial(_Caller, dialling, endpoint, opened, ready)
             beside = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
             if beside is not None:
                 transport, _ = await loop.create_unix_connection(caller, sock=beside)
@@ -238,13 +313,17 @@ async def connect(
         raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
 
 
-class _Caller(asyncio.Protocol):
+class _Caller(asyncio.Protocol, Generic[_P]):
     """A connection that dials and waits for the peer's welcome."""
 
-    def __init__(self, local: _Local, endpoint: Endpoint, ready: asyncio.Future[Connection]) -> None:
-        self._local, self._endpoint, self._ready = local, endpoint, ready
+    def __init__(
+        self, dialling: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _P],
+        ready: asyncio.Future[_P],
+    ) -> None:  # fmt: skip
+        self._dialling, self._endpoint = dialling, endpoint
+        self._opened: Callable[[asyncio.Transport, Frames, Peer], _P] = opened
+        self._ready: asyncio.Future[_P] = ready
         self._frames = Frames(limits.HELLO_BYTES)
-        self._dialling = Dialling(local.identity, endpoint)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -281,7 +360,7 @@ class _Caller(asyncio.Protocol):
             return
         peer, proof = self._dialling.take(frame)
         transport.write(proof)
-        connection = self._local.open(transport, self._frames, peer)
+        connection = self._opened(transport, self._frames, peer)
         self._ready.set_result(connection)
         connection.read()
 

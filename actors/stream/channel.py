@@ -1,0 +1,170 @@
+"""One byte stream within a trunk, with its own flow control. It is the transport of an ordinary `Connection`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from raylite.actors.stream.codec import Violation
+from raylite.actors.stream.connection import Connection
+from raylite.actors.stream.trunk_codec import CHUNK_BYTES, CLOSE, CREDIT, DATA, encode_credit, encode_reason
+from raylite.policies import limits
+
+if TYPE_CHECKING:
+    from raylite.actors.stream.trunk import Trunk
+
+WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
+"""What a channel may send ahead of its reader. A smaller window would slow replication between regions."""
+_CREDIT_BYTES: Final = WINDOW_BYTES // 8
+"""Credit is returned in steps of this size, so that small messages need no frames for it."""
+
+
+class Channel(asyncio.Transport):
+    """The transport that a trunk gives to one connection.
+
+    Attributes:
+        connection: The protocol. The trunk sets it before any data arrives.
+        held_bytes: The size of the writes that are not completely sent, plus what arrived while reading was paused.
+    """
+
+    __slots__ = (
+        "_backlog", "_credit", "_is_closing", "_is_ended", "_is_full", "_is_reading", "_offset", "_owed", "_trunk",
+        "_unread_bytes", "connection", "held_bytes", "number",
+    )  # fmt: skip
+
+    connection: Connection
+
+    def __init__(self, trunk: Trunk, number: int) -> None:
+        super().__init__()
+        self.number, self.held_bytes = number, 0
+        self._trunk = trunk
+        self._backlog: deque[memoryview] | None = None  # an empty deque is larger than the rest of a channel
+        self._offset = 0
+        self._credit, self._owed, self._unread_bytes = WINDOW_BYTES, 0, 0
+        self._is_reading = True
+        self._is_full = self._is_closing = self._is_ended = False
+
+    # Called by the connection
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send bytes. The caller must not change them afterwards."""
+        if self._is_closing:
+            return
+        size, trunk = len(data), self._trunk
+        if self._backlog is None:
+            if size <= CHUNK_BYTES and size <= self._credit and not trunk.is_full:
+                self._credit -= size
+                trunk.send(DATA, self.number, data)
+                return
+            self._backlog = deque()
+        self._backlog.append(memoryview(data))
+        trunk.schedule(self)
+        self._hold(size)
+        if not self._is_full and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
+            self._is_full = True
+            self.connection.pause_writing()
+
+    def get_write_buffer_size(self) -> int:
+        """Return the number of bytes that the trunk has not taken yet."""
+        return self.held_bytes - self._unread_bytes - self._offset
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
+
+    def pause_reading(self) -> None:
+        """Stop returning credit. The connection buffers the rest of the window."""
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        """Return credit again."""
+        if not self._is_ended:
+            self._is_reading = True
+            self._hold(-self._unread_bytes)
+            self._unread_bytes = 0
+            self._return_credit()
+
+    def is_closing(self) -> bool:
+        """Return whether writes are discarded."""
+        return self._is_closing
+
+    def close(self) -> None:
+        """Close the channel once its backlog is sent."""
+        self._is_closing = True
+        if self._backlog is None:
+            self.reset("")
+
+    def abort(self) -> None:
+        """Close the channel, and discard its backlog."""
+        self.reset("the channel was reset")
+
+    # Called by the trunk
+
+    def receive(self, data: memoryview) -> None:
+        """Pass bytes to the connection. Raise `Violation` if the peer had no credit for them."""
+        self._owed += len(data)
+        if self._owed > WINDOW_BYTES:
+            raise Violation("the peer sent more than the channel's window")
+        if self._is_closing:
+            return
+        if self._is_reading:
+            self._return_credit()
+        else:
+            self._unread_bytes += len(data)
+            self._hold(len(data))
+        self.connection.data_received(bytes(data))
+
+    def add_credit(self, size: int) -> None:
+        """Allow more bytes to be sent. Raise `Violation` if that exceeds the window."""
+        self._credit += size
+        if self._credit > WINDOW_BYTES:
+            raise Violation("the peer returned more credit than the channel has used")
+        if self._backlog is not None:
+            self._trunk.schedule(self)
+
+    def send_chunk(self) -> int:
+        """Send the next part of the backlog and return its size. The channel asks for another turn if it needs one."""
+        if self._backlog is None or not self._credit:
+            return 0
+        first = self._backlog[0]
+        chunk = first[self._offset : self._offset + min(CHUNK_BYTES, self._credit)]
+        self._credit -= len(chunk)
+        self._offset += len(chunk)
+        self._trunk.send(DATA, self.number, chunk)
+        if self._offset == len(first):
+            self._backlog.popleft()
+            self._offset = 0
+            self._hold(-len(first))
+        if self._backlog:
+            self._trunk.schedule(self)
+        else:
+            self._backlog = None
+        if self._is_closing:
+            self.close()
+        elif self._is_full and self.get_write_buffer_size() <= limits.WRITE_BUFFER_BYTES // 4:
+            self._is_full = False
+            self.connection.resume_writing()
+        return len(chunk)
+
+    def reset(self, reason: str) -> None:
+        """End the channel on both sides. An orderly close has no reason."""
+        if not self._is_ended:
+            self._trunk.send(CLOSE, self.number, encode_reason(reason))
+            self.end(reason)
+
+    def end(self, reason: str) -> None:
+        """End this side of the channel. The connection learns of it in the next turn of the loop."""
+        if not self._is_ended:
+            self._is_ended = self._is_closing = True
+            self._hold(-self.held_bytes)
+            self._backlog, self._offset, self._unread_bytes = None, 0, 0
+            self._trunk.remove(self, reason)
+
+    def _hold(self, size: int) -> None:
+        self.held_bytes += size
+        self._trunk.account(size)
+
+    def _return_credit(self) -> None:
+        if self._owed >= _CREDIT_BYTES:
+            self._trunk.send(CREDIT, self.number, encode_credit(self._owed))
+            self._owed = 0

@@ -1,0 +1,52 @@
+"""The connections of one actor, which are fenced and stopped together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from raylite.actors.stream.connection import Connection, Handler, OnCrash
+from raylite.actors.stream.hello import STOPPED, Identity
+
+
+class ConnectionGroup:
+    """Holds each connection until it has closed and its handlers have returned."""
+
+    def __init__(self) -> None:
+        self.is_fenced = False
+        self._actor = ""
+        self._connections: dict[Connection, None] = {}
+
+    def __iter__(self) -> Iterator[Connection]:
+        return iter([*self._connections])
+
+    def add(self, connection: Connection) -> None:
+        """Add a connection that has not handled a request yet."""
+        self._connections[connection] = None
+        connection.on_finished(lambda: self._connections.pop(connection))
+        if self.is_fenced:
+            connection.fence(self._actor, STOPPED)
+
+    def fence(self, actor: str) -> None:
+        """Fence all present and future connections. See `Connection.fence`."""
+        self.is_fenced, self._actor = True, actor
+        for connection in self._connections:
+            connection.fence(actor, STOPPED)
+
+    async def stop(self) -> None:
+        """Close all connections, cancel their handlers and wait for them. A handler may call this."""
+        connections = [*self._connections]
+        for connection in connections:
+            connection.shut_down()
+        for connection in connections:
+            await connection.wait_stopped()
+
+
+@dataclass(frozen=True, slots=True)
+class Party:
+    """One actor's side of its connections. A host's process has one for the host and one for each guest."""
+
+    identity: Identity
+    handler: Handler
+    on_crash: OnCrash
+    connections: ConnectionGroup = field(default_factory=ConnectionGroup)

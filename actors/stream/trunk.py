@@ -1,0 +1,313 @@
+"""A trunk is one authenticated socket between two processes that carries many connections, each on a channel.
+
+Channels with a backlog take turns, one chunk at a time, and a small message goes ahead of them. The trunk always reads
+its socket, so a channel whose reader has stalled only runs out of credit. `trunk_codec` describes the frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final, TypeVar
+
+from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.stream import trunk_codec as wire
+from raylite.actors.stream.channel import Channel
+from raylite.actors.stream.codec import PING, PONG, Frames, Violation
+from raylite.actors.stream.connection import Connection, Cork, Outgoing
+from raylite.actors.stream.group import Party
+from raylite.actors.stream.hello import Peer
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+
+C = TypeVar("C", bound=Connection)
+FindParty = Callable[[str], Party | None]
+"""Returns the actor of this process that has the name, if it accepts connections."""
+
+TRUNK_CHANNELS: Final = 16_384
+"""Open channels of one trunk. A host needs one for each guest, and a few more for single requests."""
+TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
+"""What the channels of a trunk may buffer in all. Beyond it, the channel that buffers the most is reset."""
+NO_SUCH_ACTOR: Final = "the actor does not run in the process that was dialled"
+"""The reason of the `Unreachable` error for a guest that is not in its last known host."""
+_TURN_BYTES: Final = limits.WRITE_BUFFER_BYTES
+"""The backlog that one flush sends, so that a large message does not occupy the event loop."""
+_FIRST_PING_SECONDS: Final = 0.1
+"""The pause between pings doubles from here, because a round trip during startup is often too long."""
+
+
+class Trunk(asyncio.Protocol):
+    """One side of a trunk. The dialler opens the channels, and the listener has `find` to accept them."""
+
+    def __init__(
+        self, transport: asyncio.Transport, frames: Frames, peer: Peer, *, cork: Cork, delay: float = 0.0,
+        find: FindParty | None = None,
+    ) -> None:  # fmt: skip
+        self.peer = peer
+        loop = self._loop = asyncio.get_running_loop()
+        self._transport, self._frames, self._cork, self._find = transport, frames, cork, find
+        frames.limit = wire.TRUNK_FRAME_BYTES
+        self._outgoing = Outgoing(loop, transport, cork, delay)
+        self._channels: dict[int, Channel] = {}
+        self._opening: dict[int, asyncio.Future[str]] = {}
+        self._scheduled: OrderedDict[int, Channel] = OrderedDict()
+        self._newest = self._held_bytes = 0
+        self._is_corked = False
+        self._reason: str | None = None
+        self._gone: asyncio.Future[None] = loop.create_future()
+        self._timer: asyncio.TimerHandle | None = None
+        self._pinged_at: float | None = None
+        self._silent_seconds: float | None = None
+        self._measured: Callable[[float], None] | None = None
+
+    def __repr__(self) -> str:
+        return f"<trunk to {self.peer.actor}, {self._reason or f'{len(self._channels)} channels'}>"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether channels can still be opened."""
+        return self._reason is None
+
+    @property
+    def channels(self) -> int:
+        """The number of open channels."""
+        return len(self._channels)
+
+    async def open(self, actor: str, caller: Party, kind: type[C]) -> C:
+        """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
+
+        A connection to a guest takes one round trip. A connection to the peer itself takes none.
+        """
+        if self._reason is not None:
+            raise Unreachable(actor, self._reason)
+        if len(self._channels) >= TRUNK_CHANNELS:
+            raise Unreachable(actor, _too_many_channels())
+        number = self._newest = self._newest + 1
+        request = wire.Open(actor, caller.identity.actor, caller.identity.region)
+        self.send(wire.OPEN, number, wire.encode_open(request))
+        connection = self._attach(number, caller, Peer(actor, self.peer.region, self.peer.process), kind)
+        if actor == self.peer.actor:
+            return connection
+        response = self._opening[number] = self._loop.create_future()
+        refusal = f"could not connect: no response within {limits.CONNECT_SECONDS:g} s"
+        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._opened, number, refusal)
+        try:
+            refusal = await response
+        finally:
+            timer.cancel()
+            if refusal:  # also if the caller was cancelled
+                connection.abort(refusal)
+        if refusal:
+            raise Unreachable(actor, refusal)
+        return connection
+
+    def watch(self, measured: Callable[[float], None] | None = None) -> None:
+        """Ping the peer from now on, and abort if it falls silent. `measured` gets each round trip in milliseconds."""
+        self._measured = measured
+        if self._reason is None:
+            self._ping(_FIRST_PING_SECONDS / 2)
+
+    def on_closed(self, callback: Callable[[], object]) -> None:
+        """Call `callback` soon after the socket has closed."""
+        self._gone.add_done_callback(lambda _: callback())
+
+    def close(self) -> None:
+        """Close all channels and then the socket. Queued bytes may still leave."""
+        if self._reason is None:
+            reason = "the connection was closed for a shutdown"
+            for channel in [*self._channels.values()]:
+                channel.connection.close(reason)
+            self.flush()
+            self._end(reason)
+            self._transport.close()
+            self._timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+
+    def abort(self, reason: str) -> None:
+        """End the trunk and all its channels at once."""
+        self._end(reason)
+        self._transport.abort()
+
+    async def wait_closed(self) -> None:
+        """Return when the socket has closed."""
+        await asyncio.shield(self._gone)
+
+    # Called by channels and the cork
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the socket takes no more data for now."""
+        return self._outgoing.paused
+
+    def send(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
+        """Queue a frame for the next flush."""
+        if self._reason is None:
+            self._outgoing.queue_bytes(kind, number, payload)
+            self._flush_soon()
+
+    def schedule(self, channel: Channel) -> None:
+        """Give a turn to a channel that has a backlog."""
+        self._scheduled[channel.number] = channel
+        self._flush_soon()
+
+    def account(self, size: int) -> None:
+        """Add to the bytes that the channels buffer, and enforce TRUNK_BYTES."""
+        self._held_bytes += size
+        if size > 0 and self._held_bytes > TRUNK_BYTES:
+            largest = max(self._channels.values(), key=attrgetter("held_bytes"))
+            largest.reset(f"the connections between two processes buffered more than {TRUNK_BYTES:,} bytes")
+
+    def remove(self, channel: Channel, reason: str) -> None:
+        """Forget a channel that has ended, and tell its connection."""
+        del self._channels[channel.number]
+        self._scheduled.pop(channel.number, None)
+        self._opened(channel.number, reason or "the connection was closed before it was accepted")
+        self._loop.call_soon(channel.connection.connection_lost, ConnectionError(reason) if reason else None)
+
+    def flush(self) -> None:
+        """Write the queued frames and a share of the backlogs to the socket."""
+        self._is_corked, budget = True, _TURN_BYTES
+        try:
+            while self._scheduled and budget > 0 and not self._outgoing.paused:
+                budget -= self._scheduled.popitem(last=False)[1].send_chunk()
+        finally:
+            self._is_corked = False
+        self._outgoing.flush()
+        if self._scheduled and not self._outgoing.paused:
+            self._loop.call_soon(self._flush_soon)
+
+    # Called by the transport
+
+    def data_received(self, data: bytes) -> None:
+        """Handle the frames that these bytes complete."""
+        self._silent_seconds = None
+        self._frames.feed(data)
+        self.read()
+
+    def pause_writing(self) -> None:
+        """Make the channels keep their data."""
+        self._outgoing.paused = True
+
+    def resume_writing(self) -> None:
+        """Continue with the backlogs."""
+        self._outgoing.paused = False
+        self._flush_soon()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End all channels."""
+        self._end(describe_cause(exc) if exc else "the peer closed the connection")
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._gone.done():
+            self._gone.set_result(None)
+
+    def read(self) -> None:
+        """Handle the frames that have arrived. The responses of all channels leave in one write."""
+        self._cork.holds_trunks = True
+        try:
+            while self._reason is None and (frame := self._frames.next()) is not None:
+                self._take(*frame)
+            if self._outgoing.paused and self._outgoing.bytes > TRUNK_BYTES:
+                raise Violation("the peer keeps sending, but does not read")
+        except Violation as violation:
+            self.abort(f"protocol violation: {violation}")
+        finally:
+            self._cork.holds_trunks = False
+            self._cork.flush()
+
+    # Inside
+
+    def _take(self, kind: int, number: int, payload: memoryview) -> None:
+        if wire.ACCEPT <= kind <= wire.CLOSE:
+            if (channel := self._channels.get(number)) is not None:
+                try:
+                    self._take_for(channel, kind, payload)
+                except Violation as violation:
+                    channel.reset(f"protocol violation: {violation}")
+        elif kind == wire.OPEN and self._find is not None and number > self._newest:
+            self._newest = number
+            self._accept(number, payload, self._find)
+        elif kind == PING:
+            self.send(PONG, number)
+        elif kind == PONG and self._pinged_at is not None:
+            began, self._pinged_at = self._pinged_at, None
+            if self._measured is not None:
+                self._measured(1000 * (boottime() - began))
+        else:
+            raise Violation(f"unexpected frame of kind {kind} for channel {number}")
+
+    def _take_for(self, channel: Channel, kind: int, payload: memoryview) -> None:
+        if kind == wire.DATA:
+            channel.receive(payload)
+        elif kind == wire.CREDIT:
+            channel.add_credit(wire.decode_credit(payload))
+        elif kind == wire.CLOSE:
+            channel.end(wire.decode_reason(payload))
+        elif self._find is not None:
+            raise Violation("only the listener accepts or refuses a channel")
+        elif kind == wire.ACCEPT:
+            self._opened(channel.number, "")
+        else:
+            reason = wire.decode_reason(payload) or NO_SUCH_ACTOR
+            channel.end(reason)
+            channel.connection.refused(reason)
+
+    def _accept(self, number: int, payload: memoryview, find: FindParty) -> None:
+        try:
+            request = wire.decode_open(payload)
+        except Violation as violation:
+            self.send(wire.REFUSE, number, wire.encode_reason(f"protocol violation: {violation}"))
+            return
+        if len(self._channels) >= TRUNK_CHANNELS:
+            self.send(wire.REFUSE, number, wire.encode_reason(_too_many_channels()))
+        elif (target := find(request.target)) is None:
+            self.send(wire.REFUSE, number, wire.encode_reason(NO_SUCH_ACTOR))
+        elif self._reason is None:
+            self._attach(number, target, Peer(request.caller, request.region, self.peer.process), Connection)
+            self.send(wire.ACCEPT, number)
+
+    def _attach(self, number: int, party: Party, peer: Peer, kind: type[C]) -> C:
+        channel = self._channels[number] = Channel(self, number)
+        frames = Frames(limits.FRAME_BYTES)
+        connection = kind(channel, frames, peer, party.handler, party.on_crash, cork=self._cork)
+        channel.connection = connection
+        party.connections.add(connection)
+        return connection
+
+    def _opened(self, number: int, refusal: str) -> None:
+        response = self._opening.pop(number, None)
+        if response is not None and not response.done():
+            response.set_result(refusal)
+
+    def _flush_soon(self) -> None:
+        if not self._is_corked:
+            self._is_corked = True
+            self._cork.add_trunk(self)
+
+    def _ping(self, paused_seconds: float) -> None:
+        # Add up the planned pauses instead of reading the clock, because this process may itself have stalled.
+        silent = 0.0 if self._silent_seconds is None else self._silent_seconds + paused_seconds
+        if silent >= limits.MISSED_SECONDS:
+            self.abort(f"{self.peer.actor} did not respond to a ping within {limits.MISSED_SECONDS:g} s")
+            return
+        self._silent_seconds = silent
+        pause = min(2 * paused_seconds, limits.PEER_SILENCE_SECONDS)
+        self._timer = self._loop.call_later(pause, self._ping, pause)
+        if self._pinged_at is None:
+            self._pinged_at = boottime()
+            self.send(PING, 0)
+
+    def _end(self, reason: str) -> None:
+        if self._reason is None:
+            self._reason = reason
+            self._frames = Frames(0)
+            self._outgoing.stop()
+            if self._timer is not None:
+                self._timer.cancel()
+            for channel in [*self._channels.values()]:
+                channel.end(reason)
+
+
+def _too_many_channels() -> str:
+    return f"the limit of {TRUNK_CHANNELS:,} connections between two processes is reached"

@@ -1,0 +1,79 @@
+"""The frames of a trunk. They have the layout of `codec`, and their number identifies a channel.
+
+    OPEN    dialler   the target actor, and the caller's name and region; numbers only increase
+    ACCEPT  listener  the target exists; the dialler waits for this only if the target is a guest
+    REFUSE  listener  a reason; the target has received nothing, and never will
+    DATA    both      at most CHUNK_BYTES of the channel's byte stream
+    CREDIT  both      u32: the peer may send this many more bytes
+    CLOSE   both      a reason, or nothing for an orderly close; ends both directions
+
+The dialler also sends PING, and the listener responds with PONG. Frames for a closed channel are ignored.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import msgspec
+
+from raylite.actors.stream.codec import HEADER, Violation
+
+OPEN: Final = 32
+ACCEPT: Final = 33
+REFUSE: Final = 34
+DATA: Final = 35
+CREDIT: Final = 36
+CLOSE: Final = 37
+
+CHUNK_BYTES: Final = 64 << 10
+"""What one channel may send before the next channel has its turn."""
+TRUNK_FRAME_BYTES: Final = CHUNK_BYTES + HEADER.size
+_REASON_BYTES: Final = 1024
+_CREDIT: Final = struct.Struct(">I")
+
+
+class Open(msgspec.Struct, frozen=True, array_like=True):
+    """The payload of OPEN."""
+
+    target: str
+    caller: str
+    region: str
+
+
+_OPEN: Final = msgspec.msgpack.Decoder(Open)
+
+
+def encode_open(request: Open) -> bytes:
+    """Return the payload of OPEN."""
+    return msgspec.msgpack.encode(request)
+
+
+def decode_open(payload: bytes | memoryview) -> Open:
+    """Decode the payload of OPEN, or raise `Violation`."""
+    try:
+        return _OPEN.decode(payload)
+    except (ValueError, RecursionError) as error:
+        raise Violation(f"invalid request to open a channel: {error}") from error
+
+
+def encode_credit(size: int) -> bytes:
+    """Return the payload of CREDIT."""
+    return _CREDIT.pack(size)
+
+
+def decode_credit(payload: bytes | memoryview) -> int:
+    """Decode the payload of CREDIT, or raise `Violation`."""
+    if len(payload) != _CREDIT.size:
+        raise Violation(f"a credit has {len(payload)} bytes, expected {_CREDIT.size}")
+    return int(_CREDIT.unpack(payload)[0])
+
+
+def encode_reason(reason: str) -> bytes:
+    """Return the payload of REFUSE or CLOSE."""
+    return reason.encode(errors="replace")[:_REASON_BYTES]
+
+
+def decode_reason(payload: bytes | memoryview) -> str:
+    """Decode the payload of REFUSE or CLOSE."""
+    return bytes(payload[:_REASON_BYTES]).decode(errors="replace")

@@ -1,0 +1,116 @@
+"""The trunks that one process has dialled, one for each peer process."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Protocol
+
+from raylite.actors.stream.connection import Cork
+from raylite.actors.stream.hello import Endpoint, Identity, Tls
+from raylite.actors.stream.server import Distance, connect_trunk
+from raylite.actors.stream.trunk import Trunk
+from raylite.policies.errors import Error, Unreachable
+
+FAILED_DIAL_SECONDS: Final = 0.25
+"""Callers get the error of a failed dial for this long, so that many links to a dead process cause few lookups."""
+_CALLER_STOPPED: Final = "the calling process is shutting down"
+
+
+class RoundTripLog(Protocol):
+    """Keeps the round-trip times to other processes."""
+
+    def record(self, actor: str, round_trip_ms: float) -> None:
+        """Add a sample."""
+
+    def forget(self, actor: str) -> None:
+        """Discard the actor's samples."""
+
+
+class TrunkPool:
+    """Dials trunks on demand. All callers share one attempt, which outlives a cancelled caller.
+
+    Args:
+        identity: This process.
+        locate: Returns the current endpoint of a process, or raises `Unreachable`.
+        cork: The cork of all connections on these trunks.
+        tls: The TLS contexts, if any.
+        distance: The simulated delay between regions, if any.
+        round_trips: Gets the round-trip times under the name of each process.
+    """
+
+    def __init__(
+        self, identity: Identity, locate: Callable[[str], Awaitable[Endpoint]], cork: Cork, *,
+        tls: Tls | None = None, distance: Distance | None = None, round_trips: RoundTripLog | None = None,
+    ) -> None:  # fmt: skip
+        self._locate, self._round_trips = locate, round_trips
+        self._connect = partial(connect_trunk, identity, tls=tls, distance=distance, cork=cork)
+        self._by_endpoint: dict[Endpoint, Trunk] = {}
+        self._by_name: dict[str, Trunk] = {}
+        self._dials: dict[str | Endpoint, asyncio.Task[Trunk | Error]] = {}
+        self._is_stopped = False
+
+    async def to_process(self, name: str) -> Trunk:
+        """Return the trunk to a follower or a host, which is located only if there is none. Raise as `connect`."""
+        trunk = self._by_name.get(name)
+        return trunk if trunk is not None and trunk.is_open else await self._share_dial(name)
+
+    async def to_endpoint(self, endpoint: Endpoint) -> Trunk:
+        """Return the trunk to the process that serves an endpoint. Raise as `connect`."""
+        process = endpoint.of_process()
+        trunk = self._by_endpoint.get(process)
+        return trunk if trunk is not None and trunk.is_open else await self._share_dial(process)
+
+    async def stop(self) -> None:
+        """Close all trunks, and dial no more."""
+        self._is_stopped = True
+        dials, trunks = [*self._dials.values()], [*self._by_endpoint.values()]
+        for dial in dials:
+            dial.cancel()
+        for trunk in trunks:
+            trunk.close()
+        await asyncio.gather(*dials, return_exceptions=True)
+        for trunk in trunks:
+            await trunk.wait_closed()
+
+    async def _share_dial(self, process: str | Endpoint) -> Trunk:
+        if self._is_stopped:
+            raise Unreachable(str(process), _CALLER_STOPPED)
+        dial = self._dials.get(process)
+        if dial is None:
+            dial = self._dials[process] = asyncio.create_task(self._dial(process))
+            dial.add_done_callback(partial(self._dialled, process))
+        if not dial.done():
+            await asyncio.wait([dial])
+        result = Unreachable(str(process), _CALLER_STOPPED) if dial.cancelled() else dial.result()
+        if isinstance(result, Error):
+            raise copy.copy(result)  # a shared exception would collect the tracebacks of all callers
+        return result
+
+    async def _dial(self, process: str | Endpoint) -> Trunk | Error:
+        try:
+            if isinstance(process, str):
+                return await self.to_endpoint(await self._locate(process))
+            trunk = await self._connect(process)
+        except Error as error:
+            return error
+        self._by_endpoint[process] = self._by_name[process.actor] = trunk
+        trunk.on_closed(partial(self._closed, process, trunk))
+        trunk.watch(partial(self._round_trips.record, process.actor) if self._round_trips else None)
+        return trunk
+
+    def _dialled(self, process: str | Endpoint, dial: asyncio.Task[Trunk | Error]) -> None:
+        if not dial.cancelled() and dial.exception() is None and isinstance(dial.result(), Error):
+            asyncio.get_running_loop().call_later(FAILED_DIAL_SECONDS, self._dials.pop, process)
+        else:
+            del self._dials[process]
+
+    def _closed(self, process: Endpoint, trunk: Trunk) -> None:
+        if self._by_endpoint.get(process) is trunk:
+            del self._by_endpoint[process]
+        if self._by_name.get(process.actor) is trunk:
+            del self._by_name[process.actor]
+            if self._round_trips is not None:
+                self._round_trips.forget(process.actor)

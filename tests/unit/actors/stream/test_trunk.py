@@ -1,0 +1,311 @@
+"""Channels on a trunk, over a pipe in memory and on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+from tests.unit import virtual_loop
+from tests.unit.stream_world import DIALLER, KEY, LARGE, append
+
+from raylite.actors.stream import channel as channels
+from raylite.actors.stream import trunk as trunks
+from raylite.actors.stream import trunk_codec as wire
+from raylite.actors.stream.codec import HEADER, Frames, Payload, append_frame
+from raylite.actors.stream.connection import Connection, Cork, Handler
+from raylite.actors.stream.group import Party
+from raylite.actors.stream.hello import Identity, Peer
+from raylite.actors.stream.trunk import Trunk
+from raylite.policies import limits
+from raylite.policies.errors import NoReply, Unreachable
+
+HOST = "host:enam:0"
+LATENCY_SECONDS = 0.01
+
+
+def echo(connection: Connection, message: Payload) -> Payload:
+    return message
+
+
+class Pipe(asyncio.Transport):
+    """One direction of a socket. It pauses its writer at 1 MiB in flight."""
+
+    writer: Trunk
+    reader: Trunk
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.writes = self.written_bytes = self._in_flight = 0
+        self.is_stalled = False
+        self._sent: list[bytes] = []
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+    def get_write_buffer_size(self) -> int:
+        return self._in_flight
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.writes += 1
+        self.written_bytes += len(data)
+        self._in_flight += len(data)
+        self._sent.append(bytes(data))
+        asyncio.get_running_loop().call_later(LATENCY_SECONDS, self._arrive)
+        if self._in_flight > 1 << 20:
+            self.writer.pause_writing()
+
+    def _arrive(self) -> None:
+        if not self.is_stalled:
+            data = self._sent.pop(0)
+            self._in_flight -= len(data)
+            self.reader.data_received(data)
+            if not self._in_flight:
+                self.writer.resume_writing()
+
+    def abort(self) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self.writer.connection_lost, None)
+        loop.call_later(2 * LATENCY_SECONDS, self.reader.connection_lost, None)
+
+    close = abort
+
+
+class World:
+    """A trunk to a host whose guests are in `parties`."""
+
+    def __init__(self, delay: float = 0.0) -> None:
+        loop = asyncio.get_running_loop()
+        self.crashes: list[tuple[str, BaseException]] = []
+        self.parties: dict[str, Party] = {}
+        self.caller = Party(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
+        self.out, self.back, self.cork = Pipe(), Pipe(), Cork(loop)
+        self.dialler = Trunk(self.out, Frames(0), Peer(HOST, "enam", "1"), cork=self.cork, delay=delay)
+        self.listener = Trunk(
+            self.back, Frames(0), Peer("host:weur:0", "weur", "2"), cork=Cork(loop), find=self.parties.get
+        )
+        self.out.writer = self.back.reader = self.dialler
+        self.back.writer = self.out.reader = self.listener
+
+    async def open(self, name: str, handler: Handler = echo) -> Connection:
+        identity = Identity(name, "enam", KEY)
+        self.parties[name] = Party(identity, handler, lambda error: self.crashes.append((name, error)))
+        return await self.dialler.open(name, self.caller, Connection)
+
+    def inject(self, kind: int, number: int, payload: bytes = b"") -> None:
+        frame = bytearray()
+        append_frame(frame, kind, number, payload)
+        self.listener.data_received(bytes(frame))
+
+
+def test_channel_carries_requests_both_ways_and_names_its_caller() -> None:
+    async def main() -> None:
+        world = World()
+        connection = await world.open("primary:a")
+        assert await connection.call(LARGE) == LARGE
+        (accepted,) = world.parties["primary:a"].connections
+        assert (accepted.peer.actor, accepted.peer.region) == (DIALLER.actor, DIALLER.region)
+        assert await accepted.call(append(2)) == append(2)
+
+    virtual_loop.run(main())
+
+
+def test_channel_to_the_process_itself_opens_without_a_round_trip() -> None:
+    async def main() -> None:
+        world, began = World(), virtual_loop.now()
+        assert await (await world.open(HOST)).call(append(1)) == append(1)
+        assert virtual_loop.now() - began == pytest.approx(2 * LATENCY_SECONDS)
+
+    virtual_loop.run(main())
+
+
+def test_refusal_says_that_nothing_was_received() -> None:
+    async def main() -> None:
+        world = World()
+        with pytest.raises(Unreachable, match=trunks.NO_SUCH_ACTOR):
+            await world.dialler.open("primary:absent", world.caller, Connection)
+        unconfirmed = await world.dialler.open(HOST, world.caller, Connection)
+        with pytest.raises(Unreachable):
+            await unconfirmed.call(append(1))
+        assert world.dialler.channels == world.listener.channels == 0
+
+    virtual_loop.run(main())
+
+
+def test_messages_of_many_channels_leave_in_one_write_of_the_same_flush() -> None:
+    async def main() -> None:
+        world = World()
+        connections = [await world.open(f"primary:{number}") for number in range(50)]
+        out, back = world.out.writes, world.back.writes
+        replies = [one.start(append(1)) for one in connections]
+        world.cork.flush()
+        assert world.out.writes == out + 1
+        await asyncio.gather(*replies)
+        assert (world.out.writes, world.back.writes) == (out + 1, back + 1)
+
+    virtual_loop.run(main())
+
+
+def test_large_response_does_not_delay_a_neighbour() -> None:
+    async def main() -> None:
+        world, huge = World(), append(1, 24 << 20)
+        bulk, small = await world.open("primary:bulk", lambda *_: huge), await world.open("primary:small")
+        response = bulk.start(append(1))
+        await asyncio.sleep(3 * LATENCY_SECONDS)
+        before = world.back.written_bytes
+        await small.call(append(2))
+        assert world.back.written_bytes - before < 6 << 20
+        assert not response.done()
+        assert await response == huge
+
+    virtual_loop.run(main())
+
+
+def stall(world: World, name: str) -> Callable[[], None]:
+    """Stop a guest's connection from reading, and return the function that resumes it."""
+    (accepted,) = world.parties[name].connections
+    accepted._transport.pause_reading()
+    return accepted._transport.resume_reading
+
+
+def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
+    async def main() -> None:
+        world = World()
+        stalled, other = (
+            await world.open("primary:stalled", lambda *_: None),
+            await world.open("primary:other"),
+        )
+        resume = stall(world, "primary:stalled")
+        replies = asyncio.gather(*(stalled.start(LARGE) for _ in range(12)))
+        await asyncio.sleep(5)
+        assert world.out.written_bytes < channels.WINDOW_BYTES + wire.CHUNK_BYTES
+        assert await other.call(LARGE) == LARGE
+        resume()
+        assert await replies == [None] * 12
+
+    virtual_loop.run(main())
+
+
+def test_full_trunk_resets_only_the_channel_that_buffers_most(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trunks, "TRUNK_BYTES", 3 << 20)
+
+    async def main() -> None:
+        world = World()
+        greedy, modest = await world.open("primary:greedy"), await world.open("primary:modest")
+        lost, kept = greedy.start(append(1, 5 << 19)), modest.start(LARGE)
+        with pytest.raises(NoReply, match="buffered more than"):
+            await lost
+        assert await kept == LARGE
+        assert world.dialler._held_bytes == 0
+
+    virtual_loop.run(main())
+
+
+def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trunks, "TRUNK_CHANNELS", 2)
+
+    async def main() -> None:
+        world = World()
+        first, _ = await world.open("primary:a"), await world.open("primary:b")
+        with pytest.raises(Unreachable, match="limit of 2"):
+            await world.open("primary:c")
+        first.close()
+        await world.open("primary:c")
+        world.inject(wire.OPEN, 99, wire.encode_open(wire.Open("primary:a", "x", "weur")))
+        assert world.listener.channels == 2
+
+    virtual_loop.run(main())
+
+
+def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> None:
+    def broken(connection: Connection, message: Payload) -> None:
+        raise KeyError("a bug")
+
+    async def main() -> None:
+        world = World()
+        bad, good = await world.open("primary:bad", broken), await world.open("primary:good")
+        lost, kept = bad.start(append(1)), good.start(append(2))
+        with pytest.raises(NoReply):
+            await lost
+        assert await kept == append(2)
+        assert [(name, type(error)) for name, error in world.crashes] == [("primary:bad", KeyError)]
+
+    virtual_loop.run(main())
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [
+        [(wire.DATA, b"\xff" * 20)],
+        [(wire.CREDIT, b"x")],
+        [(wire.CREDIT, wire.encode_credit(1))],
+        [(wire.ACCEPT, b"")],
+        [(wire.DATA, HEADER.pack(1 << 27, 1, 1)), *[(wire.DATA, bytes(wire.CHUNK_BYTES))] * 128],
+    ],
+    ids=["garbage", "short credit", "excess credit", "accept", "beyond the window"],
+)
+def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> None:
+    async def main() -> None:
+        world = World()
+        bad, good = await world.open("primary:bad"), await world.open("primary:good")
+        stall(world, "primary:bad")
+        for kind, payload in frames:
+            world.inject(kind, 1, payload)
+        await bad.closed
+        assert await good.call(append(1)) == append(1)
+        assert not world.crashes
+
+    virtual_loop.run(main())
+
+
+def test_reused_channel_number_ends_the_trunk() -> None:
+    async def main() -> None:
+        world = World()
+        connection = await world.open("primary:a")
+        world.inject(wire.OPEN, 1, wire.encode_open(wire.Open("primary:a", "x", "weur")))
+        await connection.closed
+        assert not world.listener.is_open
+
+    virtual_loop.run(main())
+
+
+def test_close_delivers_the_backlog_and_frees_both_sides() -> None:
+    async def main() -> None:
+        world, received = World(), list[Payload]()
+        connection = await world.open("primary:a", lambda _, message: received.append(message))
+        connection.post(append(1, 3 << 20), lambda reply: None)
+        connection.close()
+        await asyncio.sleep(2 * limits.CLOSE_SECONDS)
+        assert received == [append(1, 3 << 20)]
+        assert world.dialler.channels == world.listener.channels == 0
+        assert not [*world.caller.connections, *world.parties["primary:a"].connections]
+
+    virtual_loop.run(main())
+
+
+def test_one_ping_watches_all_channels_and_detects_a_hung_peer() -> None:
+    async def main() -> None:
+        world, round_trips = World(), list[float]()
+        connections = [await world.open(f"primary:{number}") for number in range(20)]
+        world.dialler.watch(round_trips.append)
+        await asyncio.sleep(30)
+        assert 10 < len(round_trips) < 30
+        assert world.dialler.is_open
+        world.out.is_stalled = True
+        with pytest.raises(NoReply, match="did not respond to a ping"):
+            await connections[0].call(append(1), limits.MISSED_SECONDS + 2 * limits.PEER_SILENCE_SECONDS)
+        await asyncio.sleep(0)
+        assert not any(one.is_open for one in connections)
+
+    virtual_loop.run(main())
+
+
+def test_simulated_distance_delays_a_channel_once() -> None:
+    async def main() -> None:
+        world = World(delay=0.5)
+        connection = await world.open("primary:a")
+        began = virtual_loop.now()
+        await connection.call(append(1))
+        assert virtual_loop.now() - began == pytest.approx(0.5 + 2 * LATENCY_SECONDS)
+
+    virtual_loop.run(main())
