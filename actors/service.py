@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from raylite.actors import log
 from raylite.actors.machine import boottime
@@ -22,17 +22,22 @@ from raylite.actors.stream.codec import (
     encode_payload,
     to_failure,
 )
-from raylite.actors.stream.connection import Connection, Cork, Handler
-from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
+from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
+from raylite.actors.stream.group import Party
+from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
 from raylite.actors.stream.server import Distance, Server, connect
+from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import Query
+from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.query import Failure, Query
 from raylite.policies.status import ActorStatus, Tally, UnderWay
-from raylite.policies.system import REGISTRY, ROUTING, Settings
+from raylite.policies.system import REGISTRY, ROUTING, Settings, database_of
 
 Hold = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
+_RESPONSE_TURNS: Final = 2
+"""Turns of the event loop in which an error from `fence` wakes a handler's task and then reaches its connection."""
 
 
 def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
@@ -118,6 +123,8 @@ class Hosting:
 class Service:
     """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
 
+    A guest has no socket of its own. Its host's server accepts its connections, and it dials over its host's trunks.
+
     Attributes:
         served: Builds query responses and keeps their statistics.
         hosting: The host's resources if this service is a guest, otherwise None.
@@ -139,15 +146,27 @@ class Service:
         self.served = Responder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
-        self.tls = tls_from_environment(os.environ)
-        self.cork = Cork(asyncio.get_running_loop())
         around.keep_log(self.place("logs"), name)
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._is_stopping = False
-        self._server = asyncio.get_running_loop().create_task(self._listen())
-        self._server.add_done_callback(self._finished)
+        self._party = Party(self.identity, self.handle, around.crash)
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._is_stopping = self._has_stopped = False
         if hosting is None:
+            loop = asyncio.get_running_loop()
+            self.tls: Tls | None = tls_from_environment(os.environ)
+            self.cork: Cork = Cork(loop)
+            self._trunks: TrunkPool = TrunkPool(
+                self.identity,
+                around.endpoint,
+                self.cork,
+                tls=self.tls,
+                distance=self.distance,
+            )
+            self._server: asyncio.Task[Server] = loop.create_task(self._listen())
+            self._server.add_done_callback(self._finished)
             self.hold(self._report_periodically())
+        else:
+            host = hosting.host
+            self.tls, self.cork, self._trunks, self._server = host.tls, host.cork, host._trunks, host._server
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"
@@ -156,8 +175,11 @@ class Service:
         """Return when the actor accepts calls."""
 
     async def endpoint(self) -> Endpoint:
-        """Return the endpoint at which the actor listens."""
-        return (await self._server).endpoint
+        """Return the endpoint at which the actor listens. A guest has its host's address."""
+        own = (await asyncio.shield(self._server)).endpoint
+        if self.hosting is None:
+            return own
+        return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def place(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
@@ -169,6 +191,8 @@ class Service:
 
     async def ask(self, encoded: bytes) -> bytes:
         """Handle one encoded request from a caller that has no stream connection."""
+        if self.is_fenced:
+            return encode_payload(to_failure(Unreachable(self.name, STOPPED)))
         try:
             answer = self.handle(None, decode_payload(encoded))
             if isinstance(answer, Awaitable):
@@ -178,6 +202,8 @@ class Service:
         except Exception as error:
             self.around.crash(error)  # A bug leaves the actor's state unknown.
             raise
+        if self.is_fenced and not isinstance(answer, Failure):
+            answer = to_failure(stopped_before_reply())
         return b"" if answer is None else encode_payload(answer)
 
     def handle(
@@ -192,16 +218,32 @@ class Service:
 
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
         """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
-        endpoint = await self.around.endpoint(actor)
+        if not self.is_fenced:
+            shares = self.hosting is not None or self.name.startswith(HOST_PREFIX)
+            connection = await (self._open_channel if shares else self._connect)(actor, handler)
+            if not self.is_fenced:
+                return connection
+            connection.close()
+        raise Unreachable(actor, f"the caller, {self.name}, has stopped")
+
+    async def _connect(self, actor: str, handler: Handler) -> Connection:
         return await connect(
             self.identity,
-            endpoint,
+            await self.around.endpoint(actor),
             handler,
             on_crash=self.around.crash,
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
+            connections=self._party.connections,
         )
+
+    async def _open_channel(self, actor: str, handler: Handler) -> Connection:
+        if is_copy(actor):  # it can move between processes that stay alive
+            trunk = await self._trunks.to_endpoint(await self.around.endpoint(actor))
+        else:
+            trunk = await self._trunks.to_process(actor)
+        return await trunk.open(actor, replace(self._party, handler=handler), Connection)
 
     async def ask_once(self, actor: str, payload: Payload) -> Payload | None:
         """Send one request over a new connection and return the response. Raises an `Error`."""
@@ -231,8 +273,7 @@ class Service:
         """Return the queries in progress for `raylite queries`."""
         now = boottime()
         return [
-            UnderWay(one.number, self.name, one.statements[0].sql[: limits.TALLIED_CHARACTERS], now - came)
-            for one, came in self.under_way()
+            UnderWay(one.number, self.name, _first_sql(one), now - came) for one, came in self.under_way()
         ]
 
     async def cancel(self, number: int) -> None:
@@ -253,7 +294,7 @@ class Service:
     def hold(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Start a background task. If the task fails, the actor crashes."""
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(self._finished)
         if self._is_stopping:  # it would run after the actor's files are closed
             task.cancel()
@@ -266,19 +307,40 @@ class Service:
     def fence(self) -> None:
         """Stop serving at once, as the end of the process would. Safe to repeat, and to call from any callback.
 
-        The service then sends no result and starts no work. It keeps its files and their locks until `stop`.
+        The service then rejects requests, dials no more, and responds to earlier requests only with errors. It can
+        still send requests on its open connections. It keeps its files and their locks until `stop`.
         """
         self.is_fenced = True
+        self._party.connections.fence(self.name)
 
     async def stop(self) -> None:
-        """Stop the background tasks, then the server. Subclasses close their files afterwards."""
+        """Stop the background tasks, then close all connections. Subclasses close their files afterwards.
+
+        Safe to repeat, and to call from one of the service's own tasks or handlers.
+        """
         self.fence()
         self._is_stopping = True
-        for task in (*self._tasks,):
+        tasks = [task for task in self._tasks if task is not asyncio.current_task()]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await (await self._server).stop()
-        log.note(log.Event("state", "stopped"))
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for _ in range(_RESPONSE_TURNS):
+            await asyncio.sleep(0)
+        if self.hosting is None:
+            await asyncio.wait([self._server])
+            if not self._server.cancelled() and self._server.exception() is None:
+                await self._server.result().stop()
+            await self._trunks.stop()
+        await self._party.connections.stop()
+        if not self._has_stopped:
+            self._has_stopped = True
+            log.note(self._stop_event())
+
+    def _stop_event(self) -> log.Event:
+        if self.hosting is None:
+            return log.Event("state", "stopped")
+        # The log labels each line with the process's actor, which is the host.
+        return log.Event("state", "stopped", self.name.partition(":")[0], self.region, database_of(self.name))
 
     async def _listen(self) -> Server:
         return await Server.start(
@@ -289,13 +351,23 @@ class Service:
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
+            connections=self._party.connections,
+            find_guest=self._party_of_guest,
         )
 
+    def _party_of_guest(self, actor: str) -> Party | None:
+        guest = self.find_guest(actor)
+        return None if guest is None else guest._party
+
     def _finished(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
+        self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.around.crash(error)
+
+
+def _first_sql(query: Query) -> str:
+    return query.statements[0].sql[: limits.TALLIED_CHARACTERS] if query.statements else ""
 
 
 def actor_in_words(actor: str) -> str:
