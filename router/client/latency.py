@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import count
-from typing import Protocol
+from typing import Final, Protocol
 
 from raylite.actors import machine
 from raylite.policies import limits
@@ -14,6 +14,8 @@ from raylite.policies.errors import Error
 
 MEASURING = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 """Pauses between pings. They start short, because a sample taken during startup is often too high."""
+MEASURED_ACTORS: Final = 1024
+"""Actors whose samples are kept. A guest has none, because its host is measured instead."""
 
 
 class Watched(Protocol):
@@ -50,12 +52,14 @@ class RoundTrips:
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
         self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES :]
+        if len(self._samples_ms) > MEASURED_ACTORS:
+            del self._samples_ms[next(iter(self._samples_ms))]
         self._on_change()
 
     def forget(self, actor: str) -> None:
         """Discard the actor's samples."""
-        self._samples_ms.pop(actor, None)
-        self._on_change()
+        if self._samples_ms.pop(actor, None) is not None:
+            self._on_change()
 
     def shortest_ms(self) -> dict[str, float]:
         """Return each actor's shortest recent round trip. Any thread may call this."""

@@ -13,6 +13,7 @@ import pytest
 from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
 
+from raylite.actors.cluster.locations import Locations
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -126,6 +127,7 @@ def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_
 
     class Around:
         endpoint_now: Endpoint
+        locations = Locations(None)  # type: ignore[arg-type]
 
         async def endpoint(self, _: str) -> Endpoint:
             return self.endpoint_now

@@ -7,6 +7,8 @@ from collections import deque
 
 import pytest
 
+from raylite.actors.cluster.locations import Locations
+from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NoReply, NotAllowed, Overloaded, Unreachable
@@ -86,8 +88,10 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
         return silent
 
     class Around:
-        async def endpoint(self, actor: str) -> None:
-            return None
+        locations = Locations(None)  # type: ignore[arg-type]
+
+        async def endpoint(self, actor: str) -> Endpoint:
+            return Endpoint("127.0.0.1", 1, "primary:shop", "enam")
 
     async def case() -> None:
         runtime = Runtime(Settings("system", "", b"", Regions()), around=Around())  # type: ignore[arg-type]
