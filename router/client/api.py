@@ -9,24 +9,27 @@ import shutil
 import threading
 import time
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Self
+from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
 
 import cloudpickle
 import msgspec
 
+from raylite.actors import rpc
 from raylite.actors.cluster import data_format, final_upload, handles, nodes, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.local import LocalSystem, surroundings
 from raylite.actors.executor import to_daemon_thread
+from raylite.actors.registry.registry import Registry
+from raylite.actors.registry.routing import Routing
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG, Config, check_running_config, checked_overrides
 from raylite.policies.errors import (
     DatabaseExists,
@@ -35,6 +38,7 @@ from raylite.policies.errors import (
     NotAllowed,
     Unreachable,
 )
+from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.routing import RoutingPolicy
 from raylite.policies.system import REGISTRY, ROUTING, Settings, checked_hibernation, checked_retention
@@ -44,6 +48,8 @@ from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, own_region
 from raylite.router.client.sync import Database
+
+T = TypeVar("T")
 
 
 class _Process:
@@ -83,7 +89,8 @@ def init(
     cold: str = "",
     hibernate: float = limits.HIBERNATE_SECONDS,
     retention: float = 0,
-    settings: Mapping[str, float] | Config | None = None,
+    settings: Mapping[str, float | str] | Config | None = None,
+    placement: str | None = None,
 ) -> None:
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
@@ -108,14 +115,17 @@ def init(
         settings: Timeouts and limits, as a mapping such as `{"transaction_seconds": 120}` or as a `Config`. They are
             stored in the data directory, and a setting that the mapping omits keeps its previous value. If raylite is
             already running, the given values must match its settings.
+        placement: Where databases run, unless they have their own placement: `"dedicated"` in their own Ray actors,
+            `"shared"` in hosts, or `"auto"` in either. This is the setting `placement`, and it takes precedence over
+            the value in `settings`. The default is the previous setting, or `"auto"` on the first start.
 
     Raises:
         Unreachable: The Ray cluster or raylite did not respond.
         Unauthorized: This process does not have the secret token that the cluster uses for authentication.
         InvalidName: A region's name or coordinates are invalid.
-        ParameterError: `cold`, `hibernate`, `retention` or `settings` is invalid.
-        NotAllowed: This process was forked from a process that was already connected to raylite, or `settings`
-            differs from the settings of the running system.
+        ParameterError: `cold`, `hibernate`, `retention`, `settings` or `placement` is invalid.
+        NotAllowed: This process was forked from a process that was already connected to raylite, or `settings` or
+            `placement` differs from the settings of the running system.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
 
     Example:
@@ -126,10 +136,10 @@ def init(
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
-    overrides = checked_overrides(settings)
+    overrides = _overrides(settings, placement)
     with _process.lock, ExitStack() as undo:
         if _process.settings is not None:
-            if _process.local or nodes.cluster_name() in ("", _process.cluster):
+            if _is_same_cluster():
                 check_running_config(overrides, _process.settings.config)
                 return
             _process.started_ray = False  # that Ray has ended, and this one is the caller's
@@ -157,6 +167,14 @@ def init(
         if _process.node is not None:
             _shut_down_at_exit()
         undo.pop_all()
+
+
+def _overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
+    """Return the settings that the caller of `init` or `local` has set."""
+    overrides: dict[str, Any] = checked_overrides(settings)
+    if placement is not None:
+        overrides["placement"] = PlacementMode.parse(placement).value
+    return overrides
 
 
 def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
@@ -204,7 +222,10 @@ class Running:
 
 
 def local(
-    data_dir: str | os.PathLike[str] | None = None, *, settings: Mapping[str, float] | Config | None = None
+    data_dir: str | os.PathLike[str] | None = None,
+    *,
+    settings: Mapping[str, float | str] | Config | None = None,
+    placement: str | None = None,
 ) -> Running:
     """Start a complete raylite system inside this process, without Ray, for tests, notebooks and scripts.
 
@@ -215,6 +236,7 @@ def local(
         data_dir: The directory in which to store the data permanently. `raylite up --data` can open this directory
             later. The default is a temporary directory that is deleted when the system stops.
         settings: Timeouts and limits. See `init`.
+        placement: Where databases run. See `init`.
 
     Returns:
         A context manager that stops the system on exit. `shutdown` also stops the system, and so does the exit
@@ -222,7 +244,7 @@ def local(
 
     Raises:
         NotAllowed: This process is already connected to raylite, or was forked from a connected process.
-        ParameterError: `settings` is invalid.
+        ParameterError: `settings` or `placement` is invalid.
 
     Example:
         ```python
@@ -233,7 +255,7 @@ def local(
     """
     if _process.is_forked:
         raise NotAllowed(*FORKED)
-    overrides = checked_overrides(settings)
+    overrides = _overrides(settings, placement)
     with _process.lock, ExitStack() as undo:
         if _process.settings is not None:
             raise NotAllowed(
@@ -334,7 +356,12 @@ def _remove(folder: Path) -> None:
 
 
 def connect(
-    name: str, *, create: bool = False, region: str | None = None, location_hint: str | None = None
+    name: str,
+    *,
+    create: bool = False,
+    region: str | None = None,
+    location_hint: str | None = None,
+    placement: str = "auto",
 ) -> Database:
     """Connect to a database by name.
 
@@ -345,6 +372,8 @@ def connect(
         create: Whether to create the database if it does not exist.
         region: The client's region, which determines the nearest replica. The default is the region of this node.
         location_hint: The preferred region for the primary of a new database. The default is the client's region.
+        placement: Where a new database runs: `"dedicated"` in its own Ray actors, or `"shared"` in a host together with
+            other databases. `"auto"` follows the system's `placement` setting. An existing database is not changed.
 
     Returns:
         A handle for the database.
@@ -352,6 +381,7 @@ def connect(
     Raises:
         DatabaseNotFound: The database does not exist, and `create` is false.
         InvalidName: The name, region or location hint is invalid.
+        ParameterError: `placement` is invalid.
         Unavailable: raylite's registry of databases did not respond, or too few followers are available to create the
             database.
 
@@ -363,13 +393,17 @@ def connect(
         ```
     """
     init()
-    return Database(
-        background.run(connect_async(name, create=create, region=region, location_hint=location_hint))
-    )
+    work = connect_async(name, create=create, region=region, location_hint=location_hint, placement=placement)
+    return Database(background.run(work))
 
 
 async def connect_async(
-    name: str, *, create: bool = False, region: str | None = None, location_hint: str | None = None
+    name: str,
+    *,
+    create: bool = False,
+    region: str | None = None,
+    location_hint: str | None = None,
+    placement: str = "auto",
 ) -> AsyncDatabase:
     """Connect to a database from asyncio code. Use the returned handle only on the event loop that awaited this call.
 
@@ -388,31 +422,43 @@ async def connect_async(
         assert asyncio.run(count_orders()) == 2
         ```
     """
-    joined = await to_daemon_thread(settings)
+    mode = PlacementMode.parse(placement)
+    joined = await _joined()
     here = region or own_region(joined)
     if region:
         await check_region(joined, region)
     runtime = await _runtime(joined)
-    entry = await _find(name, create=create, hint=location_hint or "", near=here)
+    entry = await _find(name, create=create, hint=location_hint or "", near=here, placement=mode)
     return await runtime.open(entry, here)
 
 
-async def create_database(name: str, *, location_hint: str = "", replication: str = "auto") -> DatabaseEntry:
+async def open_entry(entry: DatabaseEntry) -> AsyncDatabase:
+    """Return a handle for a catalogue entry, without a call to the registry."""
+    joined = await _joined()
+    return await (await _runtime(joined)).open(entry, own_region(joined))
+
+
+async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
+    """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
+    await _joined()
+    return await _ask_registry(lambda registry: registry.page(pattern, after, limit, offset))
+
+
+async def create_database(
+    name: str, *, location_hint: str = "", replication: str = "auto", placement: str = "auto"
+) -> DatabaseEntry:
     """Makes a database; raises `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
-    joined = await to_daemon_thread(settings)
-    arguments = name, location_hint, own_region(joined), replication
+    mode = PlacementMode.parse(placement)
+    near = own_region(await _joined())
     with handles.changing(name):
-        entry: DatabaseEntry = await _process.around.call(
-            REGISTRY, "create", *arguments, seconds=limits.START_SECONDS
-        )
-    return entry
+        return await _registry().create(name, location_hint, near, replication, "", None, "", mode.value)
 
 
 def delete_database(name: str) -> None:
     """Deletes it, with all that it has; raises `DatabaseNotFound`, `OutcomeUnknown`."""
     init()
     with handles.changing(name):
-        background.run(_process.around.call(REGISTRY, "delete", name, seconds=limits.START_SECONDS))
+        background.run(_registry().delete(name))
 
 
 def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
@@ -424,10 +470,7 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
     init()
     with handles.changing(new_name or name):
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
-        entry: DatabaseEntry = background.run(
-            _process.around.call(REGISTRY, "undelete", name, new_name, seconds=seconds)
-        )
-    return entry
+        return background.run(_registry(seconds).undelete(name, new_name))
 
 
 def set_routing_policy(policy: RoutingPolicy | None) -> None:
@@ -456,22 +499,29 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
     """
     init()
     pickled = b"" if policy is None else cloudpickle.dumps(policy)
-    background.run(_process.around.call(ROUTING, "set_policy", pickled))
+    background.run(rpc.remote(Routing, _process.around.call, ROUTING).set_policy(pickled))
 
 
-async def _find(name: str, *, create: bool, hint: str, near: str) -> DatabaseEntry:
+async def _find(name: str, *, create: bool, hint: str, near: str, placement: PlacementMode) -> DatabaseEntry:
+    # The lookup comes first, because a connection to an existing database must not wait for catalogue writes.
     try:
-        return await _ask_registry("lookup", name)
+        return await _ask_registry(lambda registry: registry.lookup(name))
     except DatabaseNotFound:
         if not create:
             raise
     try:
-        return await _ask_registry("create", name, hint, near, "auto")
+        return await _ask_registry(
+            lambda registry: registry.create(name, hint, near, "auto", "", None, "", placement.value)
+        )
     except DatabaseExists:  # somebody else made it meanwhile, or an attempt whose answer was lost
-        return await _ask_registry("lookup", name)
+        return await _ask_registry(lambda registry: registry.lookup(name))
 
 
-async def _ask_registry(method: str, *arguments: str) -> DatabaseEntry:
+def _registry(seconds: float = limits.START_SECONDS) -> Registry:
+    return rpc.remote(Registry, _process.around.call, REGISTRY, seconds)
+
+
+async def _ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
     """What the registry answers; while it, or a follower that it needs, is starting again it is asked again."""
     config = _process.settings.config if _process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.START_SECONDS)
@@ -480,16 +530,25 @@ async def _ask_registry(method: str, *arguments: str) -> DatabaseEntry:
     while True:
         left = deadline - time.monotonic()
         try:
-            entry: DatabaseEntry = await _process.around.call(
-                REGISTRY, method, *arguments, seconds=max(0.1, left)
-            )
+            return await ask(_registry(max(0.1, left)))
         except (Unreachable, NoQuorum) as error:
             patience = quorum_seconds if isinstance(error, NoQuorum) else limits.START_SECONDS
             if time.monotonic() >= began + patience:
                 raise
             await asyncio.sleep(limits.RETRY_SECONDS)
-        else:
-            return entry
+
+
+async def _joined() -> Settings:
+    """Return the system's settings. Only a process that has yet to connect needs a thread for that."""
+    joined = _process.settings
+    if joined is None or _process.is_forked or not _is_same_cluster():
+        return await to_daemon_thread(settings)
+    return joined
+
+
+def _is_same_cluster() -> bool:
+    """Return False if the program has connected to another Ray cluster since this process joined raylite."""
+    return _process.local is not None or nodes.cluster_name() in ("", _process.cluster)
 
 
 async def _runtime(joined: Settings) -> Runtime:
@@ -508,6 +567,11 @@ def settings() -> Settings:
     init()
     assert _process.settings is not None, "init raises or sets it"
     return _process.settings
+
+
+def is_local() -> bool:
+    """Return whether this process uses a system that `local` started."""
+    return _process.local is not None
 
 
 def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:

@@ -692,6 +692,7 @@ def connect(
     *,
     region: str | None = None,
     create: bool = False,
+    placement: str = "auto",
     consistency: str = FIRST_UNCONSTRAINED,
     timeout: float = _DEFAULT_TIMEOUT,
     seen: Seen | None = None,
@@ -707,6 +708,7 @@ def connect(
         name: The database's name, or a `raylite.Database` handle.
         region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
         create: Whether to create the database if it does not exist.
+        placement: Where a new database runs, as for `raylite.connect`.
         consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
             `Database.with_session`.
         timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
@@ -718,7 +720,7 @@ def connect(
 
     Raises:
         OperationalError: The database does not exist, or raylite did not respond.
-        ProgrammingError: `name`, `region` or `consistency` is invalid.
+        ProgrammingError: `name`, `region`, `placement` or `consistency` is invalid.
 
     Example:
         ```python
@@ -732,7 +734,11 @@ def connect(
         ```
     """
     with errors.translating():
-        database = api.connect(name, create=create, region=region) if isinstance(name, str) else name
+        database = (
+            api.connect(name, create=create, region=region, placement=placement)
+            if isinstance(name, str)
+            else name
+        )
         session = database.with_session(consistency)
         made = factory(session, _timeout_of(session, timeout), seen, isolation_level, autocommit)
     made.is_current = consistency == FIRST_PRIMARY

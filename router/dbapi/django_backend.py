@@ -24,7 +24,7 @@ from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client import api
 from raylite.router.dbapi.errors import is_gone
 
-_OPTIONS: Final = frozenset(("region", "create", "consistency", "timeout"))
+_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
 """What OPTIONS may have, as in `raylite.dbapi.connect`."""
 
 _REFERRING: Final = """

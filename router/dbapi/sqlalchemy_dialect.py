@@ -31,6 +31,7 @@ T = TypeVar("T")
 _OPTIONS: Final[dict[str, Callable[[Any], object]]] = {
     "region": str,
     "create": util.asbool,
+    "placement": str,
     "consistency": str,
     "timeout": float,
 }
