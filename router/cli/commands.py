@@ -1,14 +1,12 @@
 """The commands about databases that exist, and the options that most commands have.
 
-Schema changes in files (`migrations`), states that cold storage keeps (`time-travel`, `fork`, `verify`), whole
-databases (`export`, `import`).
+States that cold storage keeps (`time-travel`, `fork`, `verify`), and whole databases (`export`, `import`).
 """
 
 from __future__ import annotations
 
 import sys
 from contextlib import redirect_stdout
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +14,6 @@ import click
 import msgspec
 
 from raylite.policies.transfer import Kind
-from raylite.router.cli import migrations as files
 from raylite.router.cli import output
 from raylite.router.cli.files import INPUT, OUTPUT
 from raylite.router.cli.help import Command, Group, argument
@@ -68,78 +65,6 @@ create_option = click.option(
     show_default=True,
     help="Whether to create the database if it does not exist.",
 )
-folder_option = click.option(
-    "--folder",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=Path("migrations"),
-    show_default=True,
-    metavar="DIR",
-    help="The folder that holds the migration files.",
-)
-
-
-@click.group(
-    cls=Group,
-    examples=[
-        'raylite migrations create shop "add orders"',
-        "raylite migrations list shop",
-        "raylite migrations apply shop",
-    ],
-)
-def migrations() -> None:
-    """Create, list and apply schema migrations.
-
-    A migration is a numbered SQL file. Each database records its applied migrations in the table d1_migrations. The
-    files and the table are compatible with `wrangler d1 migrations`.
-    """
-
-
-@migrations.command(
-    examples=["# Creates migrations/0001_add_orders.sql", 'raylite migrations create shop "add orders"']
-)
-@argument("name", "The name of the database that the migration is for.")
-@argument("message", "A short description, which becomes part of the file name.")
-@folder_option
-@json_option
-def create(name: str, message: str, folder: Path, as_json: bool) -> None:
-    """Create an empty migration file with the next number.
-
-    Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
-    the database.
-    """
-    path = files.create(folder, message, datetime.now(UTC))
-    output.show({"database": name, "created": str(path)}, as_json=as_json)
-
-
-@migrations.command(name="list", examples=["raylite migrations list shop --folder db/migrations"])
-@database_argument
-@folder_option
-@data_option
-@json_option
-def list_(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None:
-    """List the migrations that have not been applied yet."""
-    with CliSession.joined(data_dir) as session:
-        names = [path.name for path in session.pending_migrations(name, folder)]
-    output.names("pending", names, as_json=as_json)
-
-
-@migrations.command(examples=["raylite migrations apply shop"])
-@database_argument
-@folder_option
-@data_option
-@json_option
-def apply(name: str, folder: Path, data_dir: Path | None, as_json: bool) -> None:
-    """Apply the pending migrations in order.
-
-    Each migration runs in its own transaction. If a migration fails, it is rolled back and the command stops.
-    Earlier migrations stay applied.
-
-    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
-    is skipped with a warning.
-    """
-    with CliSession.joined(data_dir) as session:
-        output.names("applied", session.apply_migrations(name, folder), as_json=as_json)
-
 
 DIFFERENT = 1
 

@@ -27,7 +27,6 @@ from raylite.router.cli.commands import (
     fork,
     import_,
     json_option,
-    migrations,
     region_option,
     time_travel,
     verify,
@@ -38,6 +37,7 @@ from raylite.router.cli.help import Group, argument
 from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
+from raylite.router.cli.migration_commands import migrations
 from raylite.router.cli.resolve import resolve
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.settings import parse_overrides

@@ -11,7 +11,7 @@ import codecs
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,6 +27,8 @@ TABLE: Final = "d1_migrations"
 SUFFIX: Final = ".sql"
 _NESTED: Final = "migration.sql"
 """The file in each migration's own folder, as Prisma and Drizzle write them."""
+_DOWN: Final = ".down.sql"
+"""The ending of a file that reverts a migration, as golang-migrate and sqlx write them."""
 _DIGITS: Final = 4
 _NUMBER: Final = re.compile(r"\d+")
 _NAME_MAX: Final = 255
@@ -85,16 +87,26 @@ async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
 
     Raises `ParameterError` if the database does not show which migrations it has.
     """
-    applied, found = await _applied(database), files(folder)
+    missing, warnings = await pending_among(database, files(folder))
+    for warning in warnings:
+        click.echo(warning, err=True)
+    return missing
+
+
+async def pending_among(
+    database: AsyncDatabase, found: Sequence[Migration]
+) -> tuple[list[Migration], list[str]]:
+    """Return the migrations in `found` that the database lacks, and a warning for each skipped file."""
+    applied = await _applied(database)
     names = {one.name for one in found}
     known = applied | names
     newest = max(filter(_is_plain, applied & names), key=_order, default=None)
-    missing = []
+    missing, warnings = [], []
     for migration in found:
         if migration.name in applied:
             continue
         if reason := _reason_to_skip(migration.name, known, newest):
-            click.echo(f"Warning: skipped {migration.name!r}: {reason}.", err=True)
+            warnings.append(f"Warning: skipped {migration.name!r}: {reason}.")
         else:
             missing.append(migration)
     if _NESTED in applied - names and any("/" in one.name for one in missing):
@@ -104,7 +116,7 @@ async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
             "Run this SQL first, with the migration's folder name in place of FOLDER: "
             f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'",
         )
-    return missing
+    return missing, warnings
 
 
 async def apply(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
@@ -115,26 +127,55 @@ async def apply(database: AsyncDatabase, migration: Migration, progress: Watch |
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
         text = Path(folder, migration.path.name)
         await asyncio.to_thread(_write, migration, text)
+        return await apply_staged(database, Migration(migration.name, text), progress)
+
+
+def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
+    """Copy migrations into `folder` for `apply_staged`, so that every database gets the same SQL.
+
+    Raises:
+        ParameterError: A file cannot be read, or is not UTF-8 text.
+    """
+    staged = [Migration(one.name, folder / f"{index}{SUFFIX}") for index, one in enumerate(found)]
+    for source, copy in zip(found, staged, strict=True):
         try:
-            await database.import_file(text, progress=progress)
-        except (OutcomeUnknown, StatementError) as error:
-            try:
-                is_there = migration.name in await _applied(database)
-            except Error:
-                raise error from None
-            if not is_there:
-                raise
-            return isinstance(error, OutcomeUnknown)
+            text = source.path.read_bytes()
+            text.decode()
+        except OSError as error:
+            raise ParameterError(f"cannot read the migration {source.path}: {error.strerror}") from error
+        except UnicodeDecodeError as error:
+            raise ParameterError(
+                f"the migration {source.path} is not valid UTF-8 at byte {error.start}",
+                "Save the file as UTF-8.",
+            ) from error
+        _write_recorded(source.name, text, copy.path)
+    return staged
+
+
+async def apply_staged(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
+    """Apply a file that records itself in the migrations table. See `apply` for the result and errors."""
+    try:
+        await database.import_file(migration.path, progress=progress)
+    except (OutcomeUnknown, StatementError) as error:
+        try:
+            is_there = migration.name in await _applied(database)
+        except Error:
+            raise error from None
+        if not is_there:
+            raise
+        return isinstance(error, OutcomeUnknown)
     return True
 
 
 async def _applied(database: AsyncDatabase) -> frozenset[str]:
     """The names of migrations that the primary has."""
-    session = database.with_session("first-primary")
-    there = session.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?").bind(TABLE)
-    if not await there.raw():
+    try:
+        rows = await database.prepare(f'SELECT name FROM "{TABLE}"').raw()
+    except StatementError as error:
+        if f"no such table: {TABLE}" not in error.message:
+            raise
         return frozenset()
-    return frozenset(str(row[0]) for row in await session.prepare(f'SELECT name FROM "{TABLE}"').raw())
+    return frozenset(str(row[0]) for row in rows)
 
 
 def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
@@ -178,6 +219,11 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
         known: The names in the folder and in the database.
         newest: The folder's last plain migration that the database has.
     """
+    if name.lower().endswith(_DOWN):
+        base = name[: -len(_DOWN)]
+        for forward in (base + SUFFIX, f"{base}.up{SUFFIX}"):
+            if forward in known:
+                return f"the file reverts the migration {forward!r}"
     if _is_plain(name):
         return None
     stem = _stem(name)
@@ -194,13 +240,17 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
 
 
 def _write(migration: Migration, target: Path) -> None:
-    """The migration behind what notes it, in its first line, so that lines keep their numbers.
-
-    Behind it that could be part of a comment which the migration does not close.
-    """
     with translated(migration.path):
         text = migration.path.read_bytes()
-    name = migration.name.replace("'", "''")
+    _write_recorded(migration.name, text, target)
+
+
+def _write_recorded(name: str, text: bytes, target: Path) -> None:
+    """Write a migration, preceded on its first line by the SQL that records it, so that lines keep their numbers.
+
+    At the end of the file, that SQL could become part of a comment that the migration does not close.
+    """
+    name = name.replace("'", "''")
     note = f"{' '.join(_CREATE_TABLE.split())} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); "
     with translated(target):
         target.write_bytes(note.encode() + text.removeprefix(codecs.BOM_UTF8))

@@ -1,0 +1,119 @@
+"""The `raylite migrations` commands."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from raylite.router.cli import migration_report, output
+from raylite.router.cli import migrations as files
+from raylite.router.cli.commands import data_option, json_option
+from raylite.router.cli.help import Group, argument
+from raylite.router.cli.session import CliSession
+from raylite.router.client.matching import CONCURRENCY, MAX_CONCURRENCY, is_pattern
+
+target_argument = argument(
+    "name",
+    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell.",
+)
+parallel_option = click.option(
+    "--parallel",
+    type=click.IntRange(1, MAX_CONCURRENCY),
+    default=CONCURRENCY,
+    show_default=True,
+    metavar="N",
+    help="With a pattern, the number of databases to work on at the same time.",
+)
+folder_option = click.option(
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("migrations"),
+    show_default=True,
+    metavar="DIR",
+    help="The folder that holds the migration files.",
+)
+
+
+@click.group(
+    cls=Group,
+    examples=[
+        'raylite migrations create shop "add orders"',
+        "raylite migrations list shop",
+        "raylite migrations apply shop",
+    ],
+)
+def migrations() -> None:
+    """Create, list and apply schema migrations.
+
+    A migration is a numbered SQL file. Each database records its applied migrations in the table d1_migrations. The
+    files and the table are compatible with `wrangler d1 migrations`.
+    """
+
+
+@migrations.command(
+    examples=["# Creates migrations/0001_add_orders.sql", 'raylite migrations create shop "add orders"']
+)
+@argument("name", "The name of the database that the migration is for.")
+@argument("message", "A short description, which becomes part of the file name.")
+@folder_option
+@json_option
+def create(name: str, message: str, folder: Path, as_json: bool) -> None:
+    """Create an empty migration file with the next number.
+
+    Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
+    the database.
+    """
+    path = files.create(folder, message, datetime.now(UTC))
+    output.show({"database": name, "created": str(path)}, as_json=as_json)
+
+
+@migrations.command(
+    name="list",
+    examples=["raylite migrations list shop --folder db/migrations", "raylite migrations list 'tenant-*'"],
+)
+@target_argument
+@folder_option
+@parallel_option
+@data_option
+@json_option
+def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
+    """List the migrations that have not been applied yet.
+
+    With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
+    """
+    with CliSession.joined(data_dir) as session:
+        if is_pattern(name):
+            migration_report.run(name, folder, parallel, apply=False, as_json=as_json)
+            return
+        names = [path.name for path in session.pending_migrations(name, folder)]
+    output.names("pending", names, as_json=as_json)
+
+
+@migrations.command(
+    examples=["raylite migrations apply shop", "raylite migrations apply 'tenant-*' --parallel 32"]
+)
+@target_argument
+@folder_option
+@parallel_option
+@data_option
+@json_option
+def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
+    """Apply the pending migrations in order.
+
+    Each migration runs in its own transaction. If a migration fails, it is rolled back and the database gets no
+    further migrations. Earlier migrations stay applied.
+
+    With a pattern, the command migrates all matching databases in parallel, and continues if one of them fails. It
+    then lists the failures, and the exit status is 1. To resume after a failure or an interruption, run the command
+    again.
+
+    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
+    is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
+    """
+    with CliSession.joined(data_dir) as session:
+        if is_pattern(name):
+            migration_report.run(name, folder, parallel, apply=True, as_json=as_json)
+        else:
+            output.names("applied", session.apply_migrations(name, folder), as_json=as_json)
