@@ -43,6 +43,7 @@ from raylite.router.client.results import Meta, Result, Timings
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction
 from raylite.router.client.statements import AsyncPast, AsyncStatement
 from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
+from raylite.router.ray_data.query_all import query_all
 from raylite.router.ray_data.read_sql import read_sql
 from raylite.router.transfer.moving import Exported, ImportedFile, Step
 
@@ -106,6 +107,7 @@ __all__ = [
     "errors",
     "init",
     "local",
+    "query_all",
     "read_sql",
     "set_routing_policy",
     "shutdown",

@@ -1,0 +1,142 @@
+"""Runs one read-only query on a range of databases, and packs the rows into chunks of bounded size. Needs no Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.policies.query import Mode, Query, Rows, Statement, Value
+from raylite.policies.session import ALWAYS_PRIMARY
+from raylite.router.client import api
+from raylite.router.client.matching import blocking, count_matches, map_databases, matches, with_retries
+from raylite.router.client.results import asked_of
+from raylite.router.client.session_order import SessionAsker
+from raylite.router.ray_data.schema import Summary, check_distinct
+
+CHUNK_BYTES: Final = 4 << 20
+"""The encoded size of a chunk, unless one row is larger. Decoded rows take several times as much memory."""
+TASK_CONCURRENCY: Final = 4
+"""The number of databases that one task queries at a time. The task holds the whole result of each."""
+TASK_DATABASES: Final = 16
+"""The fewest databases that are worth a task, which may have to start a worker process."""
+
+
+class FanOut(msgspec.Struct, frozen=True):
+    """A query over all databases that match a pattern. `seconds` is the timeout on one database."""
+
+    pattern: str
+    statement: Statement
+    seconds: float
+    skip_failed: bool = False
+
+
+class NameRange(msgspec.Struct, frozen=True):
+    """The database names that sort after `after`, up to and including `last`. None means no upper bound."""
+
+    after: str
+    last: str | None
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """Consecutive rows from one database."""
+
+    database: str
+    columns: tuple[str, ...]
+    rows: list[tuple[Value, ...]]
+
+
+class Chunk(msgspec.Struct, frozen=True):
+    """An encoded `Summary`, and the encoded pieces that go with it."""
+
+    summary: bytes
+    pieces: bytes
+
+
+async def split(pattern: str, parallelism: int) -> list[NameRange]:
+    """Divide all names into at most `parallelism` disjoint ranges with about equal numbers of matches.
+
+    Raises:
+        ParameterError: No database matches.
+    """
+    total = await count_matches(pattern)
+    tasks = max(1, min(parallelism, total // TASK_DATABASES))
+    found: set[str] = set()
+    for index in range(1, tasks):
+        page = await api.database_page(pattern, "", 1, total * index // tasks - 1)
+        found.update(entry.name for entry in page.entries)
+    bounds = sorted(found)
+    return [NameRange(after, last) for after, last in zip(["", *bounds], [*bounds, None], strict=True)]
+
+
+def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
+    """Query the databases in a range. The last chunk may have no rows.
+
+    A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed` is set.
+    """
+    summary, pieces, size = Summary(), list[msgspec.Raw](), 0
+    entries = matches(fan_out.pattern, names.after, names.last)
+    with closing(blocking(map_databases(entries, partial(_query, fan_out), TASK_CONCURRENCY))) as results:
+        for database, result in results:
+            if isinstance(result, DatabaseNotFound):
+                continue
+            if isinstance(result, Error):
+                summary.add_failure(database, result)
+                if fan_out.skip_failed:
+                    continue
+                break
+            summary.add_rows(database, result.columns, result.rows)
+            for piece in _encode(database, result.columns, result.rows):
+                if pieces and size + len(piece) > CHUNK_BYTES:
+                    yield _chunk(summary, pieces)
+                    summary, pieces, size = Summary(), [], 0
+                pieces.append(msgspec.Raw(piece))
+                size += len(piece)
+    yield _chunk(summary, pieces)
+
+
+def decode_pieces(encoded: bytes) -> list[Piece]:
+    """Return the pieces of a chunk."""
+    return msgspec.msgpack.decode(encoded, type=list[Piece])
+
+
+async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
+    # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
+    query = Query(
+        entry.database_id, Mode.RUN, (fan_out.statement,), "", fan_out.seconds, primary=True, only_reads=True
+    )
+    session = (await api.open_entry(entry)).with_session(ALWAYS_PRIMARY).asker
+    assert isinstance(session, SessionAsker)
+
+    async def attempt() -> Rows:
+        rows = asked_of(await session.router.ask(query)).answer.results[0]
+        check_distinct(rows.columns)
+        return rows
+
+    try:
+        return entry.name, await with_retries(attempt)
+    except Error as error:
+        return entry.name, error
+
+
+def _encode(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:
+    """Encode rows as pieces that each fit in a chunk or have only one row."""
+    if not rows:
+        return
+    encoded = msgspec.msgpack.encode(Piece(database, columns, rows))
+    if len(encoded) <= CHUNK_BYTES or len(rows) == 1:
+        yield encoded
+        return
+    step = max(1, len(rows) // (len(encoded) // CHUNK_BYTES + 1))
+    del encoded
+    for start in range(0, len(rows), step):
+        yield from _encode(database, columns, rows[start : start + step])
+
+
+def _chunk(summary: Summary, pieces: Sequence[msgspec.Raw]) -> Chunk:
+    return Chunk(msgspec.msgpack.encode(summary), msgspec.msgpack.encode(pieces))

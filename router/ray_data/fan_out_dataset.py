@@ -1,0 +1,100 @@
+"""The Ray Dataset of a query over many databases. Needs the `data` extra.
+
+The column types are known only after every database has responded. The read tasks therefore store encoded chunks in
+Ray's object store. The driver reads only their summaries, and a second step converts each chunk to the common schema.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+import ray.data
+from ray.data.block import BlockMetadata
+from ray.data.datasource import Datasource, ReadTask
+
+from raylite.policies.query import Value
+from raylite.router.ray_data.dataset import table
+from raylite.router.ray_data.fan_out import FanOut, NameRange, decode_pieces, read
+from raylite.router.ray_data.partitions import Column
+from raylite.router.ray_data.schema import Summary
+
+
+class FanOutSource(Datasource):
+    """Reads each range of databases in one task."""
+
+    def __init__(self, fan_out: FanOut, ranges: Sequence[NameRange]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
+        self._fan_out, self._ranges = fan_out, ranges
+
+    def get_name(self) -> str:
+        """Return the name that Ray's progress bars and dashboard show."""
+        return f"raylite {self._fan_out.pattern}"
+
+    def estimate_inmemory_data_size(self) -> int | None:
+        """Return None, because the size is unknown."""
+        return None
+
+    def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
+        """Return one task for each range."""
+        metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
+        return [ReadTask(partial(read_chunks, self._fan_out, names), metadata) for names in self._ranges]
+
+
+def execute(
+    fan_out: FanOut, ranges: Sequence[NameRange], options: dict[str, Any]
+) -> tuple[ray.data.Dataset, Summary]:
+    """Run the read tasks. Return their materialized chunks and the summary of all databases."""
+    source = FanOutSource(fan_out, ranges)
+    chunks: ray.data.Dataset = ray.data.read_datasource(
+        source, override_num_blocks=len(ranges), **options
+    ).materialize()
+    summary = Summary()
+    for row in _map_blocks(chunks, _summaries, options).iter_rows():
+        summary.merge(msgspec.msgpack.decode(row["summary"], type=Summary))
+    return chunks, summary
+
+
+def typed(
+    chunks: ray.data.Dataset, columns: tuple[Column, ...], rows: int, options: dict[str, Any]
+) -> ray.data.Dataset:
+    """Return the rows of the chunks as a dataset with these columns."""
+    if not rows:  # a dataset without blocks would have no schema
+        empty: ray.data.Dataset = ray.data.from_arrow(table(columns, [one.name for one in columns], []))
+        return empty
+    return _map_blocks(chunks, partial(to_tables, columns), options)
+
+
+def read_chunks(fan_out: FanOut, names: NameRange) -> Iterator[pa.Table]:
+    """Yield a table with one row for each chunk of a range."""
+    for chunk in read(fan_out, names):
+        arrays = [pa.array([one], pa.large_binary()) for one in (chunk.summary, chunk.pieces)]
+        yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
+
+
+def to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
+    """Convert each chunk to a table. A column that a database did not return is NULL in that database's rows."""
+    for encoded in chunks["pieces"]:
+        rows: list[list[Value]] = []
+        for piece in decode_pieces(encoded.as_py()):
+            positions = {name: index for index, name in enumerate(piece.columns)}
+            order = [positions.get(one.name) for one in columns[1:]]
+            rows += [
+                [piece.database, *[None if at is None else row[at] for at in order]] for row in piece.rows
+            ]
+        if rows:
+            yield table(columns, [one.name for one in columns], rows)
+
+
+def _summaries(chunks: pa.Table) -> pa.Table:
+    return chunks.select(["summary"])
+
+
+def _map_blocks(chunks: ray.data.Dataset, convert: Any, options: dict[str, Any]) -> ray.data.Dataset:
+    mapped: ray.data.Dataset = chunks.map_batches(
+        convert, batch_size=None, batch_format="pyarrow", num_cpus=options.get("num_cpus")
+    )
+    return mapped

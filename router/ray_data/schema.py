@@ -1,0 +1,98 @@
+"""Finds one schema for the results of many databases. SQLite types each value, whereas Arrow types each column."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies.errors import Error, ParameterError, decode, encode
+from raylite.policies.query import Value
+from raylite.router.ray_data.partitions import Column, Kind
+
+_KINDS: Final = {int: Kind.INTEGER, float: Kind.REAL, str: Kind.TEXT, bytes: Kind.BLOB}
+_EXACT_INTEGER: Final = 1 << 53
+"""Every integer up to this magnitude converts to a REAL exactly."""
+_CAST: Final = "Use CAST in the query to give the column a single type."
+
+
+class ColumnTypes(msgspec.Struct):
+    """The types in one column, each with a database that has it. `large` names a database with a very large integer."""
+
+    kinds: dict[Kind, str] = {}
+    large: str = ""
+
+
+class Summary(msgspec.Struct):
+    """The columns, row count and errors of some databases. `failures` has each error in the form of `encode`."""
+
+    columns: dict[str, ColumnTypes] = {}
+    rows: int = 0
+    failures: dict[str, tuple[str, tuple[str | int | float, ...]]] = {}
+
+    def add_rows(self, database: str, names: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
+        """Record the result of one database."""
+        self.rows += len(rows)
+        for index, name in enumerate(names):
+            column = self.columns.setdefault(name, ColumnTypes())
+            values = [row[index] for row in rows]
+            types = set(map(type, values))
+            for python_type, kind in _KINDS.items():
+                if python_type in types:
+                    column.kinds.setdefault(kind, database)
+            if int in types and any(isinstance(one, int) and abs(one) > _EXACT_INTEGER for one in values):
+                column.large = database
+
+    def add_failure(self, database: str, error: Error) -> None:
+        """Record the error of one database."""
+        self.failures[database] = encode(error)
+
+    def merge(self, other: Summary) -> None:
+        """Add another summary to this one."""
+        self.rows += other.rows
+        self.failures |= other.failures
+        for name, found in other.columns.items():
+            column = self.columns.setdefault(name, ColumnTypes())
+            column.kinds = found.kinds | column.kinds
+            column.large = column.large or found.large
+
+    def errors(self) -> dict[str, Error]:
+        """Return the error of each failed database, ordered by name."""
+        return {database: decode(*self.failures[database]) for database in sorted(self.failures)}
+
+    def schema(self, database_column: str) -> tuple[Column, ...]:
+        """Return the dataset's columns, starting with the one for the database's name.
+
+        Raises:
+            ParameterError: The query returns a column named `database_column`, or a column has no common type.
+        """
+        if database_column in self.columns:
+            raise ParameterError(
+                f"the query returns a column named {database_column!r}, which is reserved for the database's name",
+                "Rename the column with AS, or choose another name with the `database_column` argument.",
+            )
+        columns = (Column(name, _common_kind(name, found)) for name, found in self.columns.items())
+        return (Column(database_column, Kind.TEXT), *columns)
+
+
+def check_distinct(names: Sequence[str]) -> None:
+    """Raise `ParameterError` if two columns of a result have the same name."""
+    if len(set(names)) < len(names):
+        name = next(one for one in names if names.count(one) > 1)
+        raise ParameterError(f"the query returns several columns named {name!r}", "Rename them with AS.")
+
+
+def _common_kind(name: str, column: ColumnTypes) -> Kind:
+    if len(column.kinds) <= 1:
+        return next(iter(column.kinds), Kind.NOTHING)
+    if set(column.kinds) != {Kind.INTEGER, Kind.REAL}:
+        found = ", ".join(f"{kind} in {database!r}" for kind, database in sorted(column.kinds.items()))
+        raise ParameterError(f"column {name!r} has values of several types ({found})", _CAST)
+    if column.large:
+        raise ParameterError(
+            f"column {name!r} mixes REAL values (in {column.kinds[Kind.REAL]!r}) with integers "
+            f"that are too large to convert to REAL exactly (in {column.large!r})",
+            _CAST,
+        )
+    return Kind.REAL
