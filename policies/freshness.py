@@ -41,6 +41,10 @@ class Trail:
             del self._samples[1::2]
         self._samples.append((now, bookmark))
 
+    def is_beyond(self, bookmark: str) -> bool:
+        """Return whether the primary was seen to have a later entry."""
+        return bool(self._samples) and self._samples[-1][1] > bookmark
+
     def lag_ms(self, bookmark: str, now: float) -> float:
         """How long ago the primary was first seen beyond this entry: 0 if less than a second, else rounded up.
 

@@ -1,230 +1,104 @@
-"""The routing actor: keeps the table of who serves which database and how they are, and tells routers of changes.
+"""The routing actor, which passes the registry's routes and the health of each copy on to clients.
 
-The registry gives it newer tables by a `Publication`; how the copies are it asks them itself, on behalf of all routers.
+It is on no query's path. A client subscribes to the databases that it uses, and long-polls for their changes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Final
+from collections.abc import Sequence
 
-from raylite.actors.machine import boottime, token_hex
+from raylite.actors.registry.health import HealthWatch
 from raylite.actors.registry.ports import Statuses
-from raylite.policies import limits
+from raylite.actors.registry.subscriptions import Subscriptions
 from raylite.policies.catalogue import RouteEntry, RoutingTable
-from raylite.policies.errors import Error
-from raylite.policies.freshness import Health, Trail
-from raylite.policies.limits import WATCH_SECONDS
-from raylite.policies.status import ActorStatus
-
-_ALL: Final = "*"
-_NONE: Final = "-"
-"""No databases' names: for who waits for any change, and for who uses no database yet, but a routing policy."""
+from raylite.policies.routes import RouteChanges, copies_of
 
 
 class Routing:
-    """Who serves which database, and how they are. The registry says so, routers wait for it; it is on no query's path.
-
-    Versions of the registry order what the registry says; routers see versions of this process's own, which rise with
-    every change. No clock orders the tables of two processes: that of the later one may be behind.
-
-    `_changed_at`: the version in which a database's part last changed, by name; `_all_at`: the same of all of them;
-    `_waiting`: who waits for a change, by the name of each database that he uses.
-    """
+    """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
     def __init__(self, statuses: Statuses) -> None:
-        self._said, self._policy = RoutingTable(0, {}), b""
-        self._source, self._version, self._all_at = token_hex(8), 0, 0
-        self._changed_at: dict[str, int] = {}
-        self._waiting: defaultdict[str, set[asyncio.Future[None]]] = defaultdict(set)
-        self._health = HealthWatch(statuses, self._change)
         self._statuses = statuses
+        self._routes: dict[str, RouteEntry] = {}
+        self._version, self._policy = 0, b""
+        self._subscriptions = Subscriptions()
+        self._health = HealthWatch(statuses, self._subscriptions.notify, self._subscriptions.notify_all)
         loop = asyncio.get_running_loop()
-        self._recalled, self._watch = loop.create_task(self._recall()), loop.create_task(self._health.run())
-        for task in (self._recalled, self._watch):
-            task.add_done_callback(lambda task: _crash(task, statuses))
+        self._loading, self._watch = (
+            loop.create_task(self._load_policy()),
+            loop.create_task(self._health.run()),
+        )
+        for task in (self._loading, self._watch):
+            task.add_done_callback(self._crash_on_error)
 
     def __repr__(self) -> str:
         return "routing"
 
     async def publish(self, table: RoutingTable) -> None:
-        """Takes what the registry says, if it made this later; a policy set by a driver stays, and health."""
-        before, self._said = self._said, self._said.followed_by(table)
-        if self._said is before:
+        """Apply a table from the registry. Ignore an older table, and a change to a version that is not current."""
+        if table.version <= self._version or table.since not in (0, self._version):
             return
-        self._health.follow(self._said.routes)
-        names = {*table.routes, *table.gone} if table.since else before.routes.keys() | table.routes.keys()
-        if not before.version:
-            self._change_all()
-        elif changed := [one for one in names if before.routes.get(one) != self._said.routes.get(one)]:
-            self._change(changed)
+        if not self._version:
+            self._subscriptions.notify_all(routes=True)
+        self._version = table.version
+        gone = table.gone if table.since else [name for name in self._routes if name not in table.routes]
+        changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
+        for name in changed:
+            self._routes[name] = table.routes[name]
+            self._health.follow(table.routes[name])
+        removed = [name for name in gone if self._routes.pop(name, None) is not None]
+        for name in removed:
+            self._health.forget(name)
+        self._subscriptions.notify((*changed, *removed))
 
     async def published(self) -> int:
-        """The version of what the registry said last, 0 before any."""
-        return self._said.version
+        """Return the version of the registry's last table, or 0 before the first."""
+        return self._version
 
     async def set_policy(self, policy: bytes) -> None:
-        """Hands a pickled routing policy (b"": the default) to every router; it outlives this process."""
-        await asyncio.shield(self._recalled)
+        """Store a pickled routing policy and send it to every client. b"" selects the default."""
+        await asyncio.shield(self._loading)
         await self._statuses.keep_policy(policy)
-        self._use_policy(policy)
-
-    async def _recall(self) -> None:
-        policy = await self._statuses.kept_policy()
-        if policy:
-            self._use_policy(policy)
-
-    def _use_policy(self, policy: bytes) -> None:
         self._policy = policy
-        self._change_all()
+        self._subscriptions.notify_all(policy=True)
 
     async def pid(self) -> int:
-        """The id of its process."""
+        """Return the id of the actor's process."""
         return os.getpid()
 
-    async def watch(
-        self, version: int, source: str = "", names: Collection[str] | None = None
-    ) -> RoutingTable:
-        """What is known of these databases, all unless given, once that is newer than this version, or after a while.
+    async def subscribe(
+        self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
+    ) -> None:
+        """Change the databases of a subscription. Its poll then returns the state of those that were added."""
+        self._subscriptions.change(subscription, sequence, add, remove)
 
-        source: the process that gave that version.
+    async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
+        """Return what changed after the response with this version, waiting for at most `WATCH_SECONDS`.
+
+        An unknown subscription is replaced by an empty one, and the response is immediate.
         """
-        await asyncio.shield(self._recalled)
-        known = version if source == self._source else 0
-        if not self._is_newer(known, names):
-            await self._wait((_ALL,) if names is None else (_NONE, *names))
-        return self._told(names)
+        await asyncio.shield(self._loading)
+        found = self._subscriptions.polled(subscription)
+        await found.wait(version)
+        names = found.take(version)
+        # Before the first table, a missing route says nothing about the database.
+        routes = {name: self._routes.get(name) for name in names} if self._version else {}
+        actors = (copy.actor for route in routes.values() if route for copy in copies_of(route))
+        health = {actor: self._health.health[actor] for actor in actors if actor in self._health.health}
+        policy, found.needs_policy = self._policy if found.needs_policy else None, False
+        return RouteChanges(found.id, found.version, policy, routes, health, self._health.silent_hosts)
 
     async def stop(self) -> None:
-        """Ends what runs in the background."""
+        """Stop the background tasks."""
         self._watch.cancel()
-        self._recalled.cancel()
-        await asyncio.gather(self._watch, self._recalled, return_exceptions=True)
+        self._loading.cancel()
+        await asyncio.gather(self._watch, self._loading, return_exceptions=True)
 
-    async def _wait(self, names: Collection[str]) -> None:
-        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        for one in names:
-            self._waiting[one].add(changed)
-        try:
-            await asyncio.wait([changed], timeout=WATCH_SECONDS)
-        finally:
-            for one in names:
-                self._waiting[one].discard(changed)
-                if not self._waiting[one]:
-                    del self._waiting[one]
+    async def _load_policy(self) -> None:
+        self._policy = await self._statuses.kept_policy()
 
-    def _is_newer(self, known: int, names: Collection[str] | None) -> bool:
-        if names is None:
-            return self._version > known
-        return self._all_at > known or any(self._changed_at.get(one, 0) > known for one in names)
-
-    def _told(self, names: Collection[str] | None) -> RoutingTable:
-        said, health = self._said.routes, self._health.health
-        routes = dict(said) if names is None else {one: said[one] for one in names if one in said}
-        actors = [one.actor for route in routes.values() for one in (route.primary, *route.replicas)]
-        known = {one: health[one] for one in actors if one in health}
-        return RoutingTable(self._version, routes, self._policy, known, self._source)
-
-    def _change(self, names: Collection[str]) -> None:
-        """What is known of these databases has changed."""
-        if len(self._changed_at) > limits.CATALOGUE_PART + 2 * len(self._said.routes):
-            self._change_all()  # most of them are gone
-        self._version += 1
-        self._changed_at.update(dict.fromkeys(names, self._version))
-        self._tell([self._waiting.get(one, ()) for one in (_ALL, *names)])
-
-    def _change_all(self) -> None:
-        """Everybody is to hear what is known now."""
-        self._version += 1
-        self._all_at = self._version
-        self._changed_at.clear()
-        self._tell(self._waiting.values())
-
-    def _tell(self, waiting: Iterable[Collection[asyncio.Future[None]]]) -> None:
-        for one in {one for some in waiting for one in some if not one.done()}:
-            one.set_result(None)
-
-
-def _crash(task: asyncio.Task[None], statuses: Statuses) -> None:
-    error = None if task.cancelled() else task.exception()
-    if error is not None:
-        statuses.crash(error)
-
-
-Clock = Callable[[], float]
-Tell = Callable[[Collection[str]], None]
-"""Called with the name of a database whenever what is known of its copies has changed."""
-
-
-class HealthWatch:
-    """Asks every copy how it is, a few databases at a time, the primary of each before its replicas.
-
-    In that order a replica that is not behind shows at least what its primary had. A replica that stays silent is
-    reported as lost, every few times; primaries are missed by others, who hear from them all the time.
-    """
-
-    def __init__(self, statuses: Statuses, tell: Tell, clock: Clock = boottime) -> None:
-        self._statuses, self._tell, self._clock = statuses, tell, clock
-        self._routes: Mapping[str, RouteEntry] = {}
-        self._trails: dict[str, Trail] = {}
-        self._silences: Counter[str] = Counter()
-        self.health: dict[str, Health] = {}
-
-    def follow(self, routes: Mapping[str, RouteEntry]) -> None:
-        """These databases from here on, and no others."""
-        self._routes = routes
-
-    def _forget_others(self) -> None:
-        routes = self._routes.values()
-        actors = {one.actor for route in routes for one in (route.primary, *route.replicas)}
-        self.health = {actor: health for actor, health in self.health.items() if actor in actors}
-        self._silences = Counter({actor: n for actor, n in self._silences.items() if actor in actors})
-        self._trails = {one.database_id: self._trails.get(one.database_id, Trail()) for one in routes}
-
-    async def run(self) -> None:
-        """Goes on until it is cancelled."""
-        while True:
-            await asyncio.gather(self.round(), asyncio.sleep(limits.HEALTH_SECONDS))
-
-    async def round(self) -> None:
-        """Asks everybody once."""
-        self._forget_others()
-        room = asyncio.Semaphore(limits.HEALTH_ASKED_AT_ONCE)
-        async with asyncio.TaskGroup() as group:
-            for route in tuple(self._routes.values()):
-                await room.acquire()
-                group.create_task(self._look_at(route)).add_done_callback(lambda _: room.release())
-                await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * (1 + len(route.replicas)))
-
-    async def _look_at(self, route: RouteEntry) -> None:
-        trail = self._trails.get(route.database_id, Trail())
-        primary = await self._ask(route.primary.actor)
-        if primary is not None and primary.bookmark:
-            trail.saw(primary.bookmark, self._clock())
-        asked = [self._ask(one.actor) for one in route.replicas]
-        replicas = await asyncio.gather(*asked)
-        now = self._clock()
-        found = {route.primary.actor: Health(primary is not None, 0.0)}
-        for one, status in zip(route.replicas, replicas, strict=True):
-            found[one.actor] = (
-                Health(False) if status is None else Health(True, trail.lag_ms(status.bookmark, now))
-            )
-            await self._count(one.actor, status)
-        if route.name in self._routes and any(self.health.get(one) != how for one, how in found.items()):
-            self.health.update(found)
-            self._tell((route.name,))
-
-    async def _ask(self, actor: str) -> ActorStatus | None:
-        try:
-            return await self._statuses.status(actor)
-        except Error:
-            return None
-
-    async def _count(self, replica: str, status: ActorStatus | None) -> None:
-        self._silences[replica] = 0 if status is not None else self._silences[replica] + 1
-        if self._silences[replica] >= limits.HEALTH_SILENCES:
-            self._silences[replica] = 0
-            await self._statuses.report_lost(replica)
+    def _crash_on_error(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._statuses.crash(error)

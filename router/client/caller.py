@@ -6,19 +6,22 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Sequence
-from typing import cast
+from typing import Any, cast
 
 from raylite.actors.cluster import ray_actors
 from raylite.actors.cluster.handles import RaySurroundings
-from raylite.actors.replica.near import NearCopy
+from raylite.actors.cluster.locations import through_host
+from raylite.actors.rpc import is_not_running
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
-from raylite.policies.errors import Error, NotAllowed
+from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
 from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.system import REGISTRY, Settings
+from raylite.policies.system import Settings
 from raylite.policies.transfer import TransferReply, TransferRequest
 from raylite.router.client.connections import ConnectionPool
 from raylite.router.client.local_replicas import LocalReplicas
+from raylite.router.client.replica_requests import ReplicaRequests
 from raylite.router.client.route_cache import RouteCache
 from raylite.router.client.routing_table import RoutingTableWatcher
 from raylite.router.query.ports import Route
@@ -47,17 +50,22 @@ class Caller:
         streams: bool,
     ) -> None:
         self.region, self._around, self._streams = region, around, streams
-        self._routes = RouteCache(routing, region)
+        self._routes = RouteCache(routing, region, settings.regions)
+        self._routing, self._replica_requests = routing, ReplicaRequests(self._call)
         self._pool = ConnectionPool(settings, region, around, self._routes.round_trips)
         self._replicas = LocalReplicas(settings, routing, region)
+        self.near = self._replicas.get  # bound here, which saves a call in every in-process read
         self._cancels: set[asyncio.Task[None]] = set()
         self._process = os.getpid()
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
-        if not self._streams:
+        if self._streams:
+            answer = await (await self._pool.acquire(actor, seconds)).ask(query, seconds)
+        elif self._around.locations.host_of(actor):
+            answer = await self._call_guest(actor, query, seconds)
+        else:
             return await ray_actors.ask(actor, query, seconds)
-        answer = await (await self._pool.acquire(actor, seconds)).ask(query, seconds)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         return answer
 
@@ -78,9 +86,14 @@ class Caller:
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
         """Send one step of an export or import. Raise the actor's error."""
-        if not self._streams:
+        if self._streams:
+            reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
+        elif self._around.locations.host_of(actor):
+            reply = await self._call_guest(actor, request, seconds)
+            if isinstance(reply, Failure):
+                raise from_failure(reply)
+        else:
             return await ray_actors.request(actor, request, seconds)
-        reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
         assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
         return reply
 
@@ -101,26 +114,49 @@ class Caller:
         """
         if os.getpid() != self._process:
             raise NotAllowed(*(FORKED if self._process else LEFT))
-        return self._routes.get(name)
+        return self._routes.ranked.get(name) or self._routes.rank(name)
 
     async def route(self, name: str) -> Route:
         """Return the route, and wake the database if necessary. Raise as `known` and `RouteCache.fetch`."""
         self.known(name)
         return await self._routes.fetch(name)
 
-    def near(self, route: Route) -> NearCopy | None:
-        """See `LocalReplicas.get`."""
-        return self._replicas.get(route)
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        """See `Directory.await_change`."""
+        await self._routing.await_change(name, seconds, had_route=failed is not None)
+
+    def responded(self, name: str) -> None:
+        """See `Directory.responded`."""
+        self._routing.responded(name)
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """See `Directory.open_replica`."""
+        self._replica_requests.request(name, route)
 
     async def missed(self, name: str) -> None:
-        """Report that the primary did not respond. The registry wakes the database if it is hibernating."""
-        with contextlib.suppress(Error):
-            await self._around.call(REGISTRY, "wake", name)
-        await self._around.report_missing(name)
+        """See `Directory.missed`."""
+        await self._routing.report_silent(name)
+
+    async def _call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await self._around.call(actor, method, *arguments, seconds=seconds)
+
+    async def _call_guest(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+        """Send a request as a Ray call of the guest's host. Raise as `Transport.ask`."""
+        call = through_host(self._around.call_process, self._around.locations.host_of(actor))
+        try:
+            encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
+        except Unreachable as error:
+            if is_not_running(error):
+                raise
+            raise NoReply(actor, error.reason) from error
+        return decode_payload(encoded) if encoded else None
 
     async def close(self) -> None:
         """Refuse new queries, deliver pending cancellations, and close all connections."""
         self._process = 0
         await asyncio.gather(*self._cancels)
+        await self._replica_requests.close()
         await self._pool.close()
         self._replicas.close()

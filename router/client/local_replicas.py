@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+from dataclasses import dataclass
+from typing import Final
+
 from raylite.actors.machine import boottime
 from raylite.actors.replica.near import NearCopy
 from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
+from raylite.policies.lru import SqlCache
 from raylite.policies.system import Settings, copy_directory
 from raylite.router.client.routing_table import RoutingTableWatcher
 from raylite.router.query.ports import Route
+
+_REMEMBERED_DATABASES: Final = 1024
+"""Only databases with dedicated actors count. `NearCopy.close_dead` closes the file of one that was evicted."""
+
+
+@dataclass(slots=True)
+class _Found:
+    """The result of a search. A miss holds until `until`. `called_at` is when a read last went to the actor."""
+
+    actor: str
+    copy: NearCopy | None
+    until: float
+    called_at: float
 
 
 class LocalReplicas:
@@ -17,8 +36,8 @@ class LocalReplicas:
 
     def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str) -> None:
         self._settings, self._routing, self._region = settings, routing, region
-        self._copies: dict[tuple[str, str], tuple[float, NearCopy | None]] = {}
-        self._called_at: dict[str, float] = {}
+        self._copies: SqlCache[_Found] = SqlCache(_REMEMBERED_DATABASES)
+        self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
 
     def get(self, route: Route) -> NearCopy | None:
         """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
@@ -26,20 +45,19 @@ class LocalReplicas:
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
         None, which sends one read to the actor.
         """
-        key, now = (route.database_id, route.nearest[0]), boottime()
-        idle_seconds = self._settings.hibernate_seconds
-        if idle_seconds and now - self._called_at.setdefault(route.database_id, now) > idle_seconds / 4:
-            self._called_at[route.database_id] = now
+        if route.is_hosted:
             return None
-        until, copy = self._copies.get(key, (0.0, None))
-        if copy is not None and copy.lives:
-            return copy
-        if now < until:
+        actor, now, found = route.nearest[0], boottime(), self._copies.get(route.database_id)
+        if found is not None and now - found.called_at > self._idle_seconds:
+            found.called_at = now
             return None
-        copy = self._find(*key)
-        known = [*self._copies.items()]  # a snapshot, because any thread may call this
-        self._copies = {one: found for one, found in known if now < found[0] or (found[1] and found[1].lives)}
-        self._copies[key] = now + limits.NEAR_SECONDS, copy
+        if found is not None and found.actor == actor:
+            if found.copy is not None and found.copy.lives:
+                return found.copy
+            if now < found.until:
+                return None
+        copy, called_at = self._find(route.database_id, actor), found.called_at if found else now
+        self._copies.put(route.database_id, _Found(actor, copy, now + limits.NEAR_SECONDS, called_at))
         return copy
 
     def _find(self, database_id: str, actor: str) -> NearCopy | None:
@@ -52,7 +70,7 @@ class LocalReplicas:
 
     def close(self) -> None:
         """Close all replica files."""
-        near, self._copies = list(self._copies.values()), {}
-        for _, copy in near:
-            if copy is not None:
-                copy.close()
+        with contextlib.suppress(KeyError):
+            while True:
+                if (copy := self._copies.popitem()[1].copy) is not None:
+                    copy.close()

@@ -32,6 +32,7 @@ class Runtime:
     async def open(self, entry: DatabaseEntry, region: str) -> AsyncDatabase:
         """Return a handle for a client in `region`."""
         caller = self.caller(region)
+        self.routing.remember(entry)
         router = Router(entry.name, region, caller, caller, self.settings.config)
         admin = DatabaseAdmin(entry, self.settings.config, self.around, self.routing, self.open)
         return AsyncDatabase(router, entry.database_id, admin)

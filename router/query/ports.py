@@ -21,11 +21,15 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         nearest: The actors that can serve a read, best first. The list includes the primary.
+        is_hosted: Whether the first of `nearest` is a guest, whose file only its host may open.
+        on_demand: The region of a nearer replica that a session read should start, or "".
     """
 
     database_id: str
     primary: str
     nearest: list[str]
+    is_hosted: bool = False
+    on_demand: str = ""
 
     @classmethod
     def ranked(
@@ -96,6 +100,21 @@ class Directory(Protocol):
 
     def near(self, route: Route) -> NearCopy | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
+        ...
+
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        """Wait before another attempt at a database that did not respond on the route `failed`.
+
+        Return after `seconds`, or as soon as the database has been woken or has a new route. Never raise.
+        """
+        ...
+
+    def responded(self, name: str) -> None:
+        """Note that a database has responded after `await_change`."""
+        ...
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """Start the replica in `route.on_demand` in the background. Any thread may call this method."""
         ...
 
     async def missed(self, name: str) -> None:

@@ -56,6 +56,8 @@ def read_directly(
         answer = Answer(execution.results, str(bookmark), route.nearest[0], region, False, False)
     attempts = int(answer is None)
     if answer is None and may_block:
+        if route.on_demand and not query.primary:
+            destination.directory.open_replica(destination.name, route)
         actor = route.primary if query.primary else route.nearest[0]
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
         seconds = min(query.seconds, limits.BLOCKING_SECONDS)
@@ -108,7 +110,20 @@ class ReadRequest(Request):
         await (super().abandon() if self._successor is None else self._successor.abandon())
 
     def _first_actor(self, route: Route) -> str:
-        return route.primary if self._query.primary else route.nearest[0]
+        if self._query.primary:
+            return route.primary
+        if route.on_demand:
+            self._open_replica(route)
+        return route.nearest[0]
+
+    def _open_replica(self, route: Route) -> None:
+        if not (self._query.primary or self._query.at):
+            self._destination.directory.open_replica(self._destination.name, route)
+
+    async def _refresh_route(self) -> None:
+        await super()._refresh_route()
+        if self._route is not None and self._route.on_demand:
+            self._open_replica(self._route)
 
     def _actors(self) -> list[str]:
         """Return the actors that may serve the read, best first."""

@@ -77,6 +77,7 @@ class Request(abc.ABC):
     """
 
     _attempts = 0
+    _was_unreachable = False
     _route: Route | None = None
     _first: Attempt | None = None
     _first_timer: asyncio.TimerHandle | None = None
@@ -209,6 +210,8 @@ class Request(abc.ABC):
         if isinstance(outcome, Error):
             self._fail(outcome)
         else:
+            if self._was_unreachable:
+                self._destination.directory.responded(self._destination.name)
             self._finish(outcome)
 
     async def _clean_up(self) -> None:
@@ -253,11 +256,15 @@ class Request(abc.ABC):
         return isinstance(error, _RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:
-        """Sleep before the next attempt. Raise the timeout error if no time would be left for it."""
+        """Wait before the next attempt. Raise the timeout error if no time would be left for it."""
         seconds = RETRY.delay(failures, machine.here.random())
         if self._seconds_left() <= seconds:
             raise self._timeout_error()
-        await asyncio.sleep(seconds)
+        if isinstance(self._last_error, _REPORTED_AS_TIMEOUT):  # the database may have hibernated or moved
+            self._was_unreachable = True
+            await self._destination.directory.await_change(self._destination.name, self._route, seconds)
+        else:
+            await asyncio.sleep(seconds)
 
     def _timeout_error(self) -> Error:
         """Return the error for a request that has no attempt in flight and no time for another."""

@@ -15,7 +15,6 @@ from tests.cluster.reading import reads_its_own_writes
 
 import raylite
 from raylite.actors.cluster import handles
-from raylite.policies.catalogue import RoutingTable
 from raylite.policies.errors import (
     ConstraintError,
     DatabaseExists,
@@ -24,6 +23,7 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
+from raylite.policies.routes import RouteChanges
 from raylite.policies.routing import Candidate
 from raylite.policies.system import ROUTING
 from raylite.router.client import api
@@ -96,8 +96,8 @@ def test_a_drivers_own_routing_policy_reaches_routers(database: raylite.Database
         async with asyncio.timeout(30):
             while True:
                 with contextlib.suppress(raylite.Error):
-                    table: RoutingTable = await handles.call(ROUTING, "watch", 0)
-                    return table.policy
+                    changes: RouteChanges = await handles.call(ROUTING, "watch")
+                    return changes.policy or b""
                 await asyncio.sleep(0.1)
 
     try:

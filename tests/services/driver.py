@@ -111,6 +111,15 @@ class Driver:
     def near(self, route: Route) -> None:
         """There is no copy on this node."""
 
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def responded(self, name: str) -> None:
+        """Lookups have no budget here."""
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """No replica starts on demand here."""
+
     async def missed(self, name: str) -> None:
         """Nobody replaces anything here."""
 

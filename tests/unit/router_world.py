@@ -196,6 +196,15 @@ class World:
         ]
         return Route.ranked(self.database_id, self.primary, copies, self.policy, "weur")
 
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def responded(self, name: str) -> None:
+        """Lookups have no budget here."""
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """No replica starts on demand here."""
+
     async def missed(self, name: str) -> None:
         self.reported.append(now())
 

@@ -1,0 +1,46 @@
+"""What the routing actor sends to a client."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.policies.catalogue import Placement, RouteEntry
+from raylite.policies.freshness import Health
+
+CLIENT_ROUTES: Final = 10_000
+"""Databases whose routes one client keeps and subscribes to."""
+
+_ALIVE: Final = Health()
+_NOT_SERVING: Final = Health(alive=False)
+
+
+class RouteChanges(msgspec.Struct, frozen=True):
+    """The current state of the subscribed databases that changed after the previous response.
+
+    Attributes:
+        subscription: The subscription's id. A new id means an empty subscription, so the client subscribes again.
+        version: The number of this response. The next poll acknowledges it.
+        policy: The pickled routing policy, b"" for the default, or None if the client already has it.
+        routes: Routes by database name. A database that is hibernating or deleted has None.
+        health: The health of the copies in `routes`, by actor name.
+        silent_hosts: All hosts that do not respond. Their guests are not alive, whatever `health` says.
+    """
+
+    subscription: str
+    version: int
+    policy: bytes | None = None
+    routes: dict[str, RouteEntry | None] = {}
+    health: dict[str, Health] = {}
+    silent_hosts: frozenset[str] = frozenset()
+
+
+def copies_of(route: RouteEntry) -> tuple[Placement, ...]:
+    """Return the replicas and then the primary."""
+    return (*route.replicas, route.primary)
+
+
+def assumed_health(route: RouteEntry, copy: Placement) -> Health:
+    """Return the health of a copy without a report. A hosted replica gets no reads until it is known to serve."""
+    return _NOT_SERVING if copy.host and copy != route.primary else _ALIVE

@@ -1,0 +1,50 @@
+"""Limits how often a client asks the registry about databases that do not respond."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.policies.catalogue import Placement
+from raylite.policies.lru import SqlCache
+
+BURST_LOOKUPS: Final = 8
+"""Lookups that the failures of one process can cause at once."""
+LOOKUPS_PER_SECOND: Final = 2.0
+"""Lookups that they can cause after that."""
+REPORT_SECONDS: Final = 2.0
+"""The shortest time between two reports of one silent process."""
+_PROCESSES: Final = 1024
+
+
+class LookupBudget:
+    """A token bucket for each host or dedicated actor.
+
+    A lookup that helps is refunded. So a working host can have any number of its databases woken, and a failed host
+    causes few lookups, however many of its databases have waiting queries.
+    """
+
+    def __init__(self) -> None:
+        self._full_at: SqlCache[float] = SqlCache(_PROCESSES)
+        self._reported_at: SqlCache[float] = SqlCache(_PROCESSES)
+
+    def take(self, primary: Placement, now: float) -> bool:
+        """Return whether a lookup is allowed, and charge for it if so."""
+        process = primary.host or primary.actor
+        full_at = max(now, self._full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
+        if full_at - now > BURST_LOOKUPS / LOOKUPS_PER_SECOND:
+            return False
+        self._full_at.put(process, full_at)
+        return True
+
+    def refund(self, primary: Placement) -> None:
+        """Return the token of a lookup after which the database responded."""
+        if (process := primary.host or primary.actor) in self._full_at:
+            self._full_at[process] -= 1 / LOOKUPS_PER_SECOND
+
+    def may_report(self, primary: Placement, now: float) -> bool:
+        """Return whether to report the primary as silent. One report covers all guests of a host."""
+        process = primary.host or primary.actor
+        if now - self._reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
+            return False
+        self._reported_at.put(process, now)
+        return True

@@ -1,0 +1,138 @@
+"""The real routing actor and a real client on virtual time, around a scripted registry and scripted hosts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from tests.unit.virtual_loop import run
+
+from raylite.actors.cluster.handles import RayStatuses
+from raylite.actors.registry.routing import Routing
+from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.errors import DatabaseNotFound, Unreachable
+from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.query import Answer, Mode, Query, Statement
+from raylite.policies.quorum import Members
+from raylite.policies.regions import Regions
+from raylite.policies.routes import copies_of
+from raylite.policies.status import ActorStatus
+from raylite.policies.system import Settings
+from raylite.router.client.runtime import Runtime
+from raylite.router.query.router import Router
+
+HOST, OTHER_HOST = "host:enam:0", "host:weur:0"
+
+
+def database(
+    name: str, host: str = HOST, replica: str | None = None, on_demand: tuple[str, ...] = ()
+) -> DatabaseEntry:
+    """Return a database in enam. `replica` is the host of a replica in weur."""
+    hosts = {f"primary:{name}": host, f"replica:{name}:weur": replica or ""}
+    regions = (*on_demand, *(() if replica is None else ("weur",)))
+    return DatabaseEntry(
+        f"id-{name}", name, Members(()), "enam", regions, "auto", 0, hosts=hosts, on_demand=on_demand
+    )
+
+
+class World(RayStatuses):
+    """Counts calls by method. Actors in `down` do not respond, and databases in `asleep` refuse queries."""
+
+    def __init__(self) -> None:
+        self.catalogue: dict[str, DatabaseEntry] = {}
+        self.positions: dict[str, str] = {}
+        self.asleep, self.down = set[str](), set[str]()
+        self.calls = Counter[str]()
+        self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
+        self._told: dict[str, dict[str, str]] = {}
+        self.routing = Routing(self)
+        self.runtime = Runtime(Settings("system", "", b"", Regions()), around=self)
+        self.caller = self.runtime.caller("weur")
+
+    async def publish(self, *entries: DatabaseEntry, gone: tuple[str, ...] = ()) -> None:
+        self.version += 1
+        routes = {one.name: one.route for one in entries}
+        await self.routing.publish(RoutingTable(self.version, routes, since=self.version - 1, gone=gone))
+
+    async def add(self, *entries: DatabaseEntry) -> None:
+        for one in entries:
+            self.catalogue[one.name] = one
+            self.positions |= {copy.actor: "0001" for copy in copies_of(one.route)}
+        await self.publish(*entries)
+
+    async def query(self, name: str, sql: str = "INSERT INTO t VALUES (1)", *, primary: bool = False) -> None:
+        query = Query(f"id-{name}", Mode.RUN, (Statement(sql),), "", 30.0, primary=primary)
+        await Router(name, "weur", self, self.caller).ask(query)
+
+    async def nearest(self, name: str) -> str:
+        return (await self.caller.route(name)).nearest[0]
+
+    # Transport
+
+    def start(self, actor: str, query: Query) -> None:
+        return None
+
+    async def ask(self, actor: str, query: Query, seconds: float) -> Answer:
+        name, host = actor.split(":")[1], self.locations.host_of(actor)
+        if name in self.asleep or host in self.down or host != self.catalogue[name].hosts[actor]:
+            raise Unreachable(actor, "refused")
+        return Answer([], "", actor, "enam", True, False)
+
+    # The cluster
+
+    async def call_process(self, actor: str, method: str, *arguments: Any, seconds: float = 0.0) -> Any:
+        self.calls[method] += 1
+        await asyncio.sleep(0.001)
+        if actor in self.down:
+            raise Unreachable(actor, "no response")
+        if actor == "routing":
+            result = await getattr(self.routing, method)(*arguments)
+            if method == "watch":
+                self.routes_sent += len(result.routes)
+                if self.lose_response or actor in self.down:
+                    self.lose_response = False
+                    raise Unreachable(actor, "no response")
+            return result
+        if method == "status":
+            return ActorStatus(actor, "role", "region", 1, "state", bookmark=self.positions[actor])
+        if method == "bookmarks":
+            return self._bookmarks(actor, arguments[1])
+        if method in ("wake", "lookup"):
+            if arguments[0] not in self.catalogue:
+                raise DatabaseNotFound(arguments[0])
+            if method == "wake":
+                self.asleep.discard(arguments[0])
+            return self.catalogue[arguments[0]]
+        return None
+
+    def _bookmarks(self, host: str, version: int) -> GuestBookmarks:
+        hosts = (pair for one in self.catalogue.values() for pair in one.hosts.items())
+        now = {actor: self.positions.get(actor, "") for actor, where in hosts if where == host}
+        before, self._told[host] = self._told.get(host, {}) if version else {}, now
+        return GuestBookmarks("source", version + 1, {k: v for k, v in now.items() if before.get(k) != v})
+
+    async def keep_policy(self, policy: bytes) -> None:
+        self.kept = policy
+
+    async def kept_policy(self) -> bytes:
+        return self.kept
+
+    def crash(self, error: BaseException) -> None:
+        raise error
+
+
+def in_world(case: Callable[[World], Awaitable[None]]) -> None:
+    """Run a case after the client's first poll."""
+
+    async def main() -> None:
+        world = World()
+        try:
+            await asyncio.sleep(0.1)
+            await case(world)
+        finally:
+            await world.runtime.close()
+            await world.routing.stop()
+
+    run(main())
