@@ -48,7 +48,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     leaves the omitted ones as they were. The fields are the [settings](settings.md), and are keyword-only.
 
     Raises:
-        ParameterError: A value is outside its range, or `query_seconds` exceeds `max_query_seconds`.
+        ParameterError: A value is invalid or outside its range, or `query_seconds` exceeds `max_query_seconds`.
     """
 
     query_seconds: float = 30.0
@@ -88,7 +88,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def check_setting(name: str, value: object) -> None:
-    """Raise `ParameterError` unless `name` is a setting and `value` is within its range."""
+    """Raise `ParameterError` unless `name` is a setting and `value` is valid for it."""
     if name == "placement":
         if value not in PLACEMENTS:
             raise ParameterError(f"{value!r} is not a placement", "Use auto, dedicated or shared.")
@@ -110,6 +110,11 @@ def check_setting(name: str, value: object) -> None:
     )
 
 
+def format_setting(value: float | str) -> str:
+    """Return a setting's value as `raylite up --set` accepts it."""
+    return value if isinstance(value, str) else f"{value:.15g}"
+
+
 def _format_size(size_bytes: int) -> str:
     shift, unit = next(one for one in ((30, "GiB"), (20, "MiB"), (10, "KiB")) if size_bytes >> one[0])
     return f"{size_bytes >> shift}{unit}"
@@ -118,7 +123,7 @@ def _format_size(size_bytes: int) -> str:
 DEFAULT_CONFIG = Config()
 
 
-def checked_overrides(given: Mapping[str, float] | Config | None) -> dict[str, float]:
+def checked_overrides(given: Mapping[str, float | str] | Config | None) -> dict[str, float | str]:
     """Return the settings that `given` sets, each checked on its own. A `Config` sets all of them.
 
     Raises:
@@ -138,12 +143,12 @@ def checked_overrides(given: Mapping[str, float] | Config | None) -> dict[str, f
     return dict(given)
 
 
-def checked_config(given: Mapping[str, float] | Config | None, base: Config = DEFAULT_CONFIG) -> Config:
+def checked_config(given: Mapping[str, float | str] | Config | None, base: Config = DEFAULT_CONFIG) -> Config:
     """Return `base` with the given settings replaced. Raise `ParameterError` if the result is invalid."""
     return Config(**(msgspec.structs.asdict(base) | checked_overrides(given)))
 
 
-def changed_settings(config: Config) -> dict[str, float]:
+def changed_settings(config: Config) -> dict[str, float | str]:
     """Return the settings that differ from their defaults."""
     values = msgspec.structs.asdict(config)
     return {name: value for name, value in values.items() if value != getattr(DEFAULT_CONFIG, name)}
@@ -154,10 +159,10 @@ def extra_takeover_seconds(config: Config) -> float:
     return config.lease_seconds - DEFAULT_CONFIG.lease_seconds
 
 
-def check_running_config(given: Mapping[str, float] | Config | None, running: Config) -> None:
+def check_running_config(given: Mapping[str, float | str] | Config | None, running: Config) -> None:
     """Raise `NotAllowed` if a given setting differs from that of a running system, which cannot change it."""
     different = [
-        f"{name} from {getattr(running, name):.15g} to {value:.15g}"
+        f"{name} from {format_setting(getattr(running, name))} to {format_setting(value)}"
         for name, value in checked_overrides(given).items()
         if value != getattr(running, name)
     ]

@@ -236,7 +236,7 @@ class DataDirectory:
                 "Correct the file, or delete it to return to the default settings.",
             ) from error
 
-    def update_config(self, overrides: Mapping[str, float] | Config | None) -> Config:
+    def update_config(self, overrides: Mapping[str, float | str] | Config | None) -> Config:
         """Apply `overrides` to the stored settings, store the result for later starts, and return it."""
         stored = self.read_config()
         config = checked_config(overrides, stored)

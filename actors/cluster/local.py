@@ -69,7 +69,7 @@ class LocalSystem:
         self._is_stopping = False
         self._locations = Locations(self.call_process)
 
-    async def start(self, overrides: Mapping[str, float] | None = None) -> Settings:
+    async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
         """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(data_format.check, self._directory.path)

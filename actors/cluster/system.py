@@ -218,7 +218,7 @@ def start_system(
     hibernate_seconds: float = limits.HIBERNATE_SECONDS,
     retention_seconds: float = 0.0,
     patience: float = 0.0,
-    overrides: Mapping[str, float] | None = None,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> Settings:
     """Starts every actor of the system in `directory`, which it founds if there is none; waits until it is open.
 

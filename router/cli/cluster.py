@@ -76,7 +76,7 @@ def up(
     retention: float,
     *,
     wan: bool,
-    overrides: Mapping[str, float] | None = None,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
     """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
     seconds, kept = checked_hibernation(hibernate), checked_retention(retention)
@@ -110,7 +110,7 @@ def up(
     return _facts(path, system.read_cluster_file(path), started=is_new)
 
 
-def _check_running(cluster: ClusterFile, overrides: Mapping[str, float] | None) -> None:
+def _check_running(cluster: ClusterFile, overrides: Mapping[str, float | str] | None) -> None:
     """Raise `UnsupportedVersion` if a running cluster has another version, `NotAllowed` if it has other settings."""
     try:
         system.join(cluster)

@@ -18,6 +18,7 @@ from rich.text import Text
 from raylite.actors.cluster.nodes import Home
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import format_setting
 from raylite.policies.errors import Error
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, UnderWay
@@ -191,7 +192,7 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
     if found.settings:
-        changed = ", ".join(f"{name}={value:.15g}" for name, value in found.settings.items())
+        changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}", highlight=False)
     console.print(fault_tolerance(found.tolerated_nodes), highlight=False)
     if found.crowded:

@@ -47,7 +47,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     asleep: int = 0
     homes: dict[str, Home] = {}
     crowded: bool = False
-    settings: dict[str, float] = {}
+    settings: dict[str, float | str] = {}
 
     @property
     def is_well(self) -> bool:

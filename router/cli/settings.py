@@ -12,23 +12,31 @@ _UNIT_BYTES = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _SIZE = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_UNIT_BYTES)})")
 
 
-def parse_overrides(assignments: Iterable[str]) -> dict[str, float]:
-    """Parse `NAME=VALUE` strings. The last value of a name wins. Raise `ParameterError` if one is invalid."""
-    overrides: dict[str, float] = {}
+def parse_overrides(assignments: Iterable[str], placement: str | None = None) -> dict[str, float | str]:
+    """Parse `NAME=VALUE` strings and the value of `--placement`. The last value of a name wins.
+
+    Raises:
+        ParameterError: A value is invalid, or `--placement` contradicts `--set`.
+    """
+    overrides: dict[str, float | str] = {}
     for assignment in assignments:
         name, separator, text = (part.strip() for part in assignment.partition("="))
         if not separator:
             raise ParameterError(
                 f"--set {assignment} has no value", "Use NAME=VALUE, for example --set query_seconds=60."
             )
-        value = _parse_number(name, text)
-        check_setting(name, text if value is None else value)
-        assert value is not None, "text is never a valid value"
+        value = _parse_value(name, text)
+        check_setting(name, value)
         overrides[name] = value
+    if placement is not None and overrides.setdefault("placement", placement) != placement:
+        raise ParameterError(
+            f"--placement {placement} contradicts --set placement={overrides['placement']}",
+            "Give only one of them.",
+        )
     return overrides
 
 
-def _parse_number(name: str, text: str) -> float | None:
+def _parse_value(name: str, text: str) -> float | str:
     is_size = name.endswith("_bytes")
     if is_size and (size := _SIZE.fullmatch(text)):
         return int(size[1]) * _UNIT_BYTES[size[2]]
@@ -37,4 +45,4 @@ def _parse_number(name: str, text: str) -> float | None:
             return kind(text)
         except ValueError:
             continue
-    return None
+    return text

@@ -25,11 +25,16 @@ def render() -> str:
     for name in config.Config.__struct_fields__:
         docstring = fields[name].docstring
         meaning = Docstring(name, docstring and docstring.value).text
-        bounds = " to ".join(_format(name, one) for one in config.RANGES[name])
+        if name == "placement":
+            bounds = ", ".join(_format(name, one) for one in config.PLACEMENTS)
+        else:
+            bounds = " to ".join(_format(name, one) for one in config.RANGES[name])
         rows.append((f"`{name}`", _format(name, getattr(config.DEFAULT_CONFIG, name)), bounds, meaning))
     header = ("Name", "Default", "Range", "Meaning")
     return page("Settings", "policies/config.py", INTRODUCTION, table(header, rows))
 
 
-def _format(name: str, value: float) -> str:
+def _format(name: str, value: float | str) -> str:
+    if isinstance(value, str):
+        return f"`{value}`"
     return f"{value:,g} s" if name.endswith("_seconds") else with_unit(name.upper(), value)

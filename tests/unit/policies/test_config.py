@@ -10,6 +10,7 @@ import pytest
 from raylite.policies import limits
 from raylite.policies.config import (
     DEFAULT_CONFIG,
+    PLACEMENTS,
     RANGES,
     Config,
     changed_settings,
@@ -18,10 +19,24 @@ from raylite.policies.config import (
     checked_config,
 )
 from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.hosting import PlacementMode
 
 
-def test_every_setting_has_a_range() -> None:
-    assert tuple(RANGES) == Config.__struct_fields__
+def test_every_numeric_setting_has_a_range() -> None:
+    assert list(RANGES) == [name for name in Config.__struct_fields__ if name != "placement"]
+
+
+def test_placement_accepts_only_the_modes() -> None:
+    assert tuple(PlacementMode) == PLACEMENTS
+    assert changed_settings(checked_config({"placement": "shared"})) == {"placement": "shared"}
+    for value in ("Shared", "", 1, None, ["auto"]):
+        with pytest.raises(ParameterError, match="auto, dedicated or shared"):
+            check_setting("placement", value)
+
+
+def test_running_system_refuses_another_placement() -> None:
+    with pytest.raises(NotAllowed, match="placement from auto to shared"):
+        check_running_config({"placement": "shared"}, DEFAULT_CONFIG)
 
 
 @pytest.mark.parametrize("name", RANGES)

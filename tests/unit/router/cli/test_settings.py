@@ -42,6 +42,8 @@ def test_values_are_parsed():
         "result_rows=1KiB",
         "result_bytes=1GiB",
         "rows=1",
+        "placement=1",
+        "placement=hosted",
     ],
 )
 def test_invalid_assignment_names_the_setting(assignment):
@@ -75,6 +77,14 @@ def test_running_system_refuses_a_different_value(up, monkeypatch):
     result = up("--set", "result_rows=20")
     assert result.exit_code != 0
     assert "result_rows from 10 to 20" in result.output
+
+
+def test_placement_is_parsed_and_stored(tmp_path):
+    assert parse_overrides(["placement=shared"]) == parse_overrides([], "shared") == {"placement": "shared"}
+    with pytest.raises(ParameterError, match="contradicts"):
+        parse_overrides(["placement=auto"], "shared")
+    DataDirectory(tmp_path).update_config({"placement": "shared"})
+    assert DataDirectory(tmp_path).read_config() == Config(placement="shared")
 
 
 def test_settings_apply_to_later_starts(tmp_path):
