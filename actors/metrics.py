@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raylite.actors.responses import Responder
+from raylite.policies.metrics import HOSTED
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
@@ -13,7 +14,7 @@ Metric = tuple[str, float, dict[str, str]]
 
 
 def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
-    """Yield all metrics of an actor."""
+    """Yield all metrics of an actor. Their number does not depend on the number of a host's guests."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
     if status.lag_ms is not None:
@@ -22,13 +23,18 @@ def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
         yield "raylite_follower_databases", status.databases, tags
         yield "raylite_syncs_total", status.syncs, tags
         yield "raylite_sync_seconds_total", status.sync_seconds, tags
-    if status.role not in ("primary", "replica"):
+    is_host = status.role == "host"
+    if is_host:
+        yield "raylite_host_guests", status.databases, tags
+        yield "raylite_host_capacity", status.capacity, tags
+    elif status.role not in ("primary", "replica"):
         return
-    tags = {**tags, "database": database_of(status.actor)}
+    tags = {**tags, "database": HOSTED if is_host else database_of(status.actor)}
     yield "raylite_wal_bytes", status.wal_bytes, tags
     yield "raylite_queries_under_way", status.under_way, tags
-    if status.needed:
+    if status.needed and not is_host:
         yield "raylite_epoch", status.epoch, tags
+    if status.needed or is_host:  # Ray keeps exporting the last value of a gauge that is no longer set
         yield "raylite_database_bytes", status.database_bytes, tags
         yield "raylite_followers_missing", max(0, status.needed - status.answering), tags
     if status.verified_seconds is not None:

@@ -23,6 +23,8 @@ from raylite.policies.status import Tally, Work
 
 _EXPONENTS: Final = range(-12, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
+GUEST_TALLIED_TEXTS: Final = 64
+"""Statements whose statistics a guest keeps. A host has up to 2,000 guests."""
 
 
 class Responder:
@@ -39,6 +41,13 @@ class Responder:
         self._durations: Counter[int] = Counter()
         self.tallies: dict[str, Tally] = {}
         self._tally_by_sql: SqlCache[Tally] = SqlCache(limits.REMEMBERED_TEXTS)
+        self._tallied_texts = limits.TALLIED_TEXTS
+        self._host: Responder | None = None
+
+    def join_host(self, host: Responder) -> None:
+        """Count all further queries in the host's totals too, and keep statistics of fewer statements."""
+        self._host, self._tallied_texts = host, GUEST_TALLIED_TEXTS
+        self._tally_by_sql = SqlCache(GUEST_TALLIED_TEXTS)
 
     def answer(
         self, query: Query, execution: Execution, mark: Bookmark, began: float, ran: float | None = None
@@ -50,13 +59,16 @@ class Responder:
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
             tracing.served(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
-        work = self.work
+        work, host = self.work, self._host
         texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):
             meta, tally = result.meta, self._tally_by_sql.get(statement.sql) or self._tally(statement.sql)
             read, written = meta.rows_read or 0, meta.rows_written or 0
             work.rows_read += read
             work.rows_written += written
+            if host is not None:
+                host.work.rows_read += read
+                host.work.rows_written += written
             tally.runs += 1
             tally.ms += meta.duration_ms
             tally.slowest_ms = max(tally.slowest_ms, meta.duration_ms)
@@ -67,33 +79,46 @@ class Responder:
             return self.fail(execution.error, str(mark))
         now = boottime()
         seconds = max(now - began, 1e-6)
-        if execution.wrote and ran is not None:
+        quorum_seconds = now - ran if execution.wrote and ran is not None else None
+        self._count_success(seconds, quorum_seconds)
+        if host is not None:
+            host._count_success(seconds, quorum_seconds)
+        return Answer(execution.results, str(mark), self._actor, self._region, self._primary, execution.wrote)
+
+    def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
+        work = self.work
+        if quorum_seconds is not None:
             work.writes += 1
-            work.quorum_seconds += now - ran
+            work.quorum_seconds += quorum_seconds
         self._durations[frexp(seconds)[1]] += 1
         work.queries += 1
         work.seconds += seconds
-        return Answer(execution.results, str(mark), self._actor, self._region, self._primary, execution.wrote)
 
     def _tally(self, sql: str) -> Tally:
         """Find or create the statistics of a text that is not cached."""
         text = without_literals(sql.strip()[: limits.TALLIED_CHARACTERS])
-        if text not in self.tallies and len(self.tallies) >= limits.TALLIED_TEXTS:
-            longest = nlargest(limits.TALLIED_TEXTS // 2, self.tallies.items(), lambda one: one[1].ms)
+        if text not in self.tallies and len(self.tallies) >= self._tallied_texts:
+            longest = nlargest(self._tallied_texts // 2, self.tallies.items(), lambda one: one[1].ms)
             self.tallies = dict(longest)
             self._tally_by_sql.clear()
         tally = self.tallies.setdefault(text, Tally())
-        self._tally_by_sql.put(sql, tally)
+        if self._host is None or len(sql) <= limits.TALLIED_CHARACTERS:
+            self._tally_by_sql.put(sql, tally)
         return tally
 
     def fail(self, error: Error, mark: str = "") -> Failure:
         """Record a failed or rejected query and return its response."""
+        self._count_failure(error)
+        if self._host is not None:
+            self._host._count_failure(error)
+        return to_failure(error, mark)
+
+    def _count_failure(self, error: Error) -> None:
         if isinstance(error, Invalid | PartlyApplied):
             self.work.queries += 1
             self.work.errors += 1
         else:
             self.work.refused += 1
-        return to_failure(error, mark)
 
     def measured(self) -> Iterator[tuple[str, float, str]]:
         """Yield each metric's name, value and histogram bucket bound, which is empty for other metrics."""

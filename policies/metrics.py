@@ -12,7 +12,11 @@ class Described(NamedTuple):
     meaning: str
 
 
-_COPIES: Final = "primary, replica"
+HOSTED: Final = "_hosted"
+"""The `database` label of a host's metrics. No user's database can have this name."""
+
+_COPIES: Final = "primary, replica, host"
+_PRIMARIES: Final = "primary, host"
 _LATENCY: Final = "latency of successful queries, from arrival to response, including the quorum wait"
 
 METRICS: Final = {
@@ -35,21 +39,23 @@ METRICS: Final = {
     "raylite_query_seconds_count": Described(_COPIES, "Successful queries."),
     "raylite_queries_under_way": Described(_COPIES, "Queries in flight."),
     "raylite_wal_bytes": Described(_COPIES, "Size of the SQLite write-ahead log."),
-    "raylite_writes_total": Described("primary", "Committed writes."),
+    "raylite_writes_total": Described(_PRIMARIES, "Committed writes."),
     "raylite_quorum_seconds_total": Described(
-        "primary", "Total time that writes waited for a quorum after SQLite ran them."
+        _PRIMARIES, "Total time that writes waited for a quorum after SQLite ran them."
     ),
-    "raylite_database_bytes": Described("primary", "Size of the database."),
+    "raylite_database_bytes": Described(_PRIMARIES, "Size of the database."),
     "raylite_epoch": Described("primary", "The current epoch. It increases with each failover."),
     "raylite_followers_missing": Described(
-        "primary", "Additional followers needed for a quorum. 0 while the database has one."
+        _PRIMARIES, "Additional followers needed for a quorum. 0 while the database has one."
     ),
     "raylite_cold_verified_age_seconds": Described(
-        "primary", "Time since a test restore from cold storage was compared with the database."
+        _PRIMARIES, "Time since a test restore from cold storage was compared with the database."
     ),
     "raylite_confirm_lag_seconds": Described(
-        "replica", "Replication lag: the age of the latest write when the replica made it visible."
+        "replica, host", "Replication lag: the age of the latest write when the replica made it visible."
     ),
+    "raylite_host_guests": Described("host", "Primaries and replicas that the host runs."),
+    "raylite_host_capacity": Described("host", "Maximum number of primaries and replicas in the host."),
     "raylite_follower_databases": Described("follower", "Databases whose logs the follower stores."),
     "raylite_syncs_total": Described("follower", "Journal fsyncs."),
     "raylite_sync_seconds_total": Described("follower", "Total time spent in journal fsyncs."),

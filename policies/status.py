@@ -59,7 +59,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         actor: The actor's name, such as `primary:shop`.
-        role: The actor's role, such as `primary`, `replica` or `follower`.
+        role: The actor's role, such as `primary`, `replica`, `follower` or `host`.
         region: The region in which the actor runs.
         pid: The id of the actor's process.
         state: The actor's current state, such as `serving` or `catching up`.
@@ -67,7 +67,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
         bookmark: The bookmark of the newest committed log entry that the actor has applied, or `""`.
         lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
         wal_bytes: The size of the SQLite write-ahead log.
-        databases: For a follower, the number of databases whose logs it stores.
+        databases: For a follower, the number of databases whose logs it stores. For a host, the number of its guests,
+            which are the primaries and replicas that it runs.
         answering: The number of followers that respond to a primary.
         needed: The number of followers that a primary needs for a quorum.
         problems: A description of each current problem. The tuple is empty if the actor is healthy.
@@ -75,11 +76,12 @@ class ActorStatus(msgspec.Struct, frozen=True):
         verified_seconds: The time since a primary last verified cold storage, or None before the first verification.
         idle_seconds: The time since a primary or replica last received a client's request.
         members: The names of a primary's followers. The tuple is empty while the membership is unknown or changing.
-        work: The actor's query counters, as a `Work` object.
+        work: The actor's query counters, as a `Work` object. A host counts the queries of its present and past guests.
         database_bytes: The size of a primary's database.
         under_way: The number of queries in flight.
         syncs: The number of fsyncs of a follower's journal.
         sync_seconds: The total duration of the fsyncs of a follower's journal.
+        capacity: The maximum number of a host's guests.
     """
 
     actor: str
@@ -104,6 +106,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
     under_way: int = 0
     syncs: int = 0
     sync_seconds: float = 0.0
+    capacity: int = 0
 
 
 class Overview(msgspec.Struct, frozen=True):

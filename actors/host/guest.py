@@ -56,6 +56,7 @@ class Guest:
             self.service = Primary(self.config, host.settings, around, hosting)
         else:
             self.service = Replica(self.config, host.settings, around, hosting)
+        self.service.served.join_host(host.served)
         self.state = GuestState.RUNNING
         self.left_waiting.set()
         return self.service

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
+
+import msgspec
 
 from raylite.actors import machine
 from raylite.actors.host.followers import FollowerWatch
 from raylite.actors.host.guests import Guests
 from raylite.actors.host.load import Load, Positions
 from raylite.actors.host.monitor import Monitor
+from raylite.actors.host.uploads import flush_all
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service import Hosting, Service, Surroundings
 from raylite.actors.sqlite.shared import SharedSqlite
 from raylite.policies import limits
 from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
-from raylite.policies.status import ActorStatus
+from raylite.policies.status import ActorStatus, UnderWay
 from raylite.policies.system import Settings
 
 GUEST_DESCRIPTORS: Final = 16
@@ -83,16 +86,30 @@ class Host(Service):
         return self.guests.find(actor)
 
     async def status(self) -> ActorStatus:
-        """Return the host's state and the problems of its guests."""
-        return ActorStatus(
+        """Return the host's state with the totals and problems of its guests."""
+        own = ActorStatus(
             self.name,
             "host",
             self.region,
             os.getpid(),
             "serving",
             databases=len(self.guests),
-            problems=self._monitor.problems,
+            capacity=self._capacity,
+            work=msgspec.structs.replace(self.served.work),
         )
+        return self._monitor.summarize(own)
+
+    async def busiest(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
+        """See `Monitor.busiest`."""
+        return await self._monitor.busiest(self.guests.running(), pattern, names)
+
+    async def queries(self) -> list[UnderWay]:
+        """Return the queries in progress of all guests."""
+        return [query for guest in self.guests.running() for query in await guest.queries()]
+
+    async def flush(self) -> dict[str, str]:
+        """Upload the confirmed writes of all running primaries. Return the reasons for failures, by guest."""
+        return await flush_all(self._primaries())
 
     def fence(self) -> None:
         """See `Service.fence`."""

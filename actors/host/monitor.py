@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import heapq
+from collections.abc import Collection, Iterable
 from typing import Final
+
+import msgspec
 
 from raylite.actors import log
 from raylite.actors.host.guest import Copy
 from raylite.policies import limits
+from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus
+from raylite.policies.system import database_of
 
 _IDLE_CHECKED: Final = 20
 """Idle, healthy guests whose status is checked in each round. They take turns."""
 _NAMED_PROBLEMS: Final = 5
+BUSIEST_GUESTS: Final = 100
+"""Guests of each host that `raylite top` and the web page follow."""
 
 
 class Monitor:
@@ -20,12 +27,52 @@ class Monitor:
 
     def __init__(self) -> None:
         self._last: dict[Copy, ActorStatus] = {}
+        self._new: set[Copy] = set()
+        self._recent_queries: dict[Copy, int] = {}
+        self._lag_ms = 0.0
+
+    def _established(self) -> list[ActorStatus]:
+        """Leave out the guests that were checked only once. A busy host always has some that are still opening."""
+        return [status for one, status in self._last.items() if one not in self._new]
+
+    def summarize(self, host: ActorStatus) -> ActorStatus:
+        """Add the guests' problems, their total sizes and their worst figures to the status of their host."""
+        guests = self._last.values()
+        primaries = (one for one in self._established() if one.needed)
+        weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
+        return msgspec.structs.replace(
+            host,
+            problems=(*host.problems, *self.problems),
+            lag_ms=self._lag_ms,
+            wal_bytes=sum(one.wal_bytes for one in guests),
+            database_bytes=sum(one.database_bytes for one in guests),
+            under_way=sum(one.under_way for one in guests),
+            answering=weakest.answering,
+            needed=weakest.needed,
+            verified_seconds=max((one.verified_seconds or 0.0 for one in guests), default=0.0),
+        )
+
+    async def busiest(
+        self, services: Iterable[Copy], pattern: str, names: Collection[str]
+    ) -> list[ActorStatus]:
+        """Return the status of the busiest guests whose databases match, and of the guests of the named databases."""
+
+        def rank(one: Copy) -> tuple[int, float]:
+            last = self._last.get(one)
+            since_check = one.served.work.queries - (last.work.queries if last else 0)
+            return self._recent_queries.get(one, 0) + since_check, -one.idleness.seconds
+
+        running = [*services]
+        matching = (one for one in running if matches(database_of(one.name), pattern))
+        chosen = heapq.nlargest(BUSIEST_GUESTS, matching, key=rank)
+        chosen += [one for one in running if database_of(one.name) in names]
+        return [await _status_of(one) for one in dict.fromkeys(chosen)]
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The problems at the last check. A problem that several guests have appears once."""
         guests_of: dict[str, list[str]] = {}
-        for status in self._last.values():
+        for status in self._established():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
         found = [
@@ -38,16 +85,32 @@ class Monitor:
 
     async def check(self, services: Iterable[Copy]) -> None:
         """Run one round, and log what has changed."""
-        running = dict.fromkeys(services)
+        running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last = {one: status for one, status in self._last.items() if one in running}
         due = dict.fromkeys([*self._last][:_IDLE_CHECKED])
         for one in running:
             last = self._last.get(one)
-            if last is None or last.problems or one.idleness.seconds < 2 * limits.METRICS_SECONDS:
+            if (
+                last is None
+                or one in self._new
+                or last.problems
+                or one.idleness.seconds < 2 * limits.METRICS_SECONDS
+            ):
                 due[one] = None
+        self._new = {one for one in due if one not in self._last}
+        self._recent_queries, self._lag_ms = {}, 0.0
         for one in due:
-            status = await one.status()
+            status = await _status_of(one)
             before = self._last.pop(one, None) or ActorStatus(one.name, "", one.region, 0, "")
             self._last[one] = status
+            self._recent_queries[one] = status.work.queries - before.work.queries
+            if before.bookmark not in ("", status.bookmark):  # otherwise the lag is that of an old write
+                self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
             for event in log.changes(before, status):
                 log.note(event)
+
+
+async def _status_of(guest: Copy) -> ActorStatus:
+    """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
+    status = await guest.status()
+    return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

@@ -1,4 +1,5 @@
 # Prometheus alerting rules for raylite. docs/operations/monitoring.md says how to respond to each alert.
+# Databases that run in hosts are reported together, as the database `_hosted`. `raylite status` names those with problems.
 groups:
   - name: raylite
     rules:
@@ -36,4 +37,10 @@ groups:
         expr: max by (database) (ray_raylite_cold_verified_age_seconds) > 3 * 86400
         labels: {severity: warn}
         annotations:
-          summary: "The cold storage of database {{ $labels.database }} has not been verified automatically for {{ $value | humanizeDuration }}. Run `raylite status` to look for the cause, and `raylite verify {{ $labels.database }}` to verify it now."
+          summary: "The cold storage of database {{ $labels.database }} has not been verified automatically for {{ $value | humanizeDuration }}. Run `raylite status` to look for the cause, and `raylite verify` to verify a database now."
+      - alert: RayliteHostFull
+        expr: max by (actor) (ray_raylite_host_guests / ray_raylite_host_capacity) > 0.95
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.actor }} is nearly full, so databases hibernate early to make room. Add a node, or raise the setting hosts_per_node or host_capacity."

@@ -1,0 +1,36 @@
+"""Uploads the latest writes of all primaries of a host, without the registry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from typing import Final
+
+from raylite.actors.primary.primary import Primary
+from raylite.policies import limits
+from raylite.policies.errors import Error
+
+FLUSHES_AT_ONCE: Final = 32
+"""Primaries of one host that upload at a time. They share the host's threads for cold storage."""
+
+
+async def flush_all(primaries: Iterable[Primary]) -> dict[str, str]:
+    """Flush each primary within `limits.COLD_FLUSH_SECONDS` in all. Return the reasons for failures, by name."""
+    waiting = [*primaries]
+    failures = {one.name: f"no response within {limits.COLD_FLUSH_SECONDS:g} s" for one in waiting}
+
+    async def work() -> None:
+        while waiting:
+            primary = waiting.pop()
+            try:
+                await primary.flush()
+            except Error as error:
+                failures[primary.name] = error.summary
+            else:
+                del failures[primary.name]
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(limits.COLD_FLUSH_SECONDS):
+            await asyncio.gather(*(work() for _ in range(FLUSHES_AT_ONCE)))
+    return failures

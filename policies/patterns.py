@@ -1,0 +1,23 @@
+"""Patterns of database names, in the syntax of SQLite's GLOB. The empty pattern matches every name."""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+
+from raylite.policies.limits import NAME_CHARACTERS
+
+_PART_OF_NAME = re.compile(rf"[A-Za-z0-9_-]{{1,{NAME_CHARACTERS}}}")
+_NO_NAME = "/"
+
+
+def containing(text: str) -> str:
+    """Return the pattern of the names that contain `text`. Wildcards in `text` have no special meaning."""
+    if not text:
+        return ""
+    return f"*{text}*" if _PART_OF_NAME.fullmatch(text) else _NO_NAME
+
+
+def matches(name: str, pattern: str) -> bool:
+    """Return whether a name matches a pattern."""
+    return not pattern or fnmatchcase(name, pattern.replace("[^", "[!"))
