@@ -11,17 +11,22 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from raylite.actors.cluster import handles, nodes, ray_actors, system
+from raylite.actors.cluster.listing import for_each_primary, list_databases
 from raylite.actors.cluster.system import ClusterFile
+from raylite.actors.host.host import Host
+from raylite.actors.primary.primary import Primary
+from raylite.actors.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
+from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.system import REGISTRY, primary_name
 
 JOIN_SECONDS: Final = 30
@@ -32,8 +37,8 @@ CLOSE_SECONDS: Final = limits.SETTLED_SECONDS / 2
 TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
 _NAMED_FAILURES: Final = 5
 
-Call = Callable[..., Awaitable[Any]]
-"""See `handles.call`."""
+Step = Callable[[Primary, str, str], Awaitable[None]]
+"""Called with a primary, its name and the id of its database."""
 
 
 class Outcome(Enum):
@@ -116,30 +121,39 @@ def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
         return Report(Outcome.NOT_RUNNING)
     if not plan.settings.cold:
         return Report(Outcome.COLD_OFF)
-    primaries = ray_actors.named("primary:")
+    primaries, hosts = ray_actors.named("primary:"), ray_actors.named(HOST_PREFIX)
     signal.alarm(0)
-    return asyncio.run(upload(handles.call, plan.record.registry_id, primaries, closing=closing))
+    return asyncio.run(upload(handles.call, plan.record.registry_id, primaries, hosts, closing=closing))
 
 
-async def upload(call: Call, registry_id: str, primaries: list[str], *, closing: bool) -> Report:
+async def upload(
+    call: Call, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
+) -> Report:
     """Flush every awake database and the catalogue. With `closing`, then close each and upload what came since.
 
     Args:
         call: Calls an actor.
         registry_id: The id of the catalogue's database.
-        primaries: The actors to flush even if the registry cannot list the awake databases.
+        primaries: The dedicated actors to flush even if the registry cannot list the awake databases.
+        hosts: The hosts whose guests to flush in that case too.
         closing: See `run`.
     """
 
-    async def flush(actor: str, _database_id: str = "") -> None:
-        await call(actor, "flush", seconds=UPLOAD_SECONDS)
+    async def flush(primary: Primary, _actor: str, _database_id: str) -> None:
+        await primary.flush()
 
-    async def close(actor: str, database_id: str) -> None:
-        if await call(actor, "settle", database_id, 0.0, False, seconds=CLOSE_SECONDS) is None:
+    async def close(primary: Primary, actor: str, database_id: str) -> None:
+        if await primary.settle(database_id, 0.0, False) is None:
             raise Unreachable(actor, "the primary is restarting")
 
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
-    early = [asyncio.create_task(flush(actor)) for actor in (*primaries, REGISTRY)]
+    early: list[asyncio.Task[object]] = [
+        *(
+            asyncio.create_task(remote(Primary, call, one, UPLOAD_SECONDS).flush())
+            for one in (*primaries, REGISTRY)
+        ),
+        *(asyncio.create_task(remote(Host, call, one, UPLOAD_SECONDS).flush()) for one in hosts),
+    ]
     failures = await _on_every_primary(call, registry_id, flush, UPLOAD_SECONDS)
     for task in early:
         task.cancel()
@@ -153,43 +167,44 @@ async def upload(call: Call, registry_id: str, primaries: list[str], *, closing:
     return Report(Outcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
 
 
-async def _on_every_primary(
-    call: Call, registry_id: str, step: Callable[[str, str], Awaitable[None]], seconds: float
-) -> dict[str, str]:
+async def _on_every_primary(call: Call, registry_id: str, step: Step, seconds: float) -> dict[str, str]:
     """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
 
-    The databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
+    The awake databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
     """
     silent = f"no response within {seconds:g} s"
     done: set[str] = set()
     failures: dict[str, str] = {}
 
-    async def attempt(actor: str, database_id: str) -> None:
+    async def attempt(primary: Primary, actor: str, database_id: str) -> None:
         try:
-            await step(actor, database_id)
+            await step(primary, actor, database_id)
         except Error as error:
             failures[actor] = error.summary
         else:
             done.add(database_id)
             del failures[actor]
 
+    async def attempt_database(primary: Primary, entry: DatabaseEntry) -> None:
+        await attempt(primary, primary_name(entry.name), entry.database_id)
+
     try:
         async with asyncio.timeout(seconds):
             while registry_id not in done:
                 try:
-                    entries: list[DatabaseEntry] = await call(REGISTRY, "databases", seconds=seconds)
+                    awake = await list_databases(call, awake=True, seconds=seconds)
                 except Error as error:
                     failures[REGISTRY] = error.summary
                 else:
-                    awake = (one for one in entries if not one.asleep and one.members is not None)
-                    pending = {
-                        primary_name(one.name): one.database_id
-                        for one in awake
-                        if one.database_id not in done
-                    }
-                    pending = pending or {REGISTRY: registry_id}
-                    failures = {actor: failures.get(actor, silent) for actor in pending}
-                    await asyncio.gather(*(attempt(*one) for one in pending.items()))
+                    pending = [
+                        one for one in awake if one.members is not None and one.database_id not in done
+                    ]
+                    actors = [primary_name(one.name) for one in pending] or [REGISTRY]
+                    failures = {actor: failures.get(actor, silent) for actor in actors}
+                    if pending:
+                        await for_each_primary(call, pending, attempt_database, seconds)
+                    else:
+                        await attempt(remote(Primary, call, REGISTRY, seconds), REGISTRY, registry_id)
                 if failures:
                     await asyncio.sleep(limits.RETRY_SECONDS)
     except TimeoutError:

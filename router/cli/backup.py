@@ -12,14 +12,17 @@ import msgspec
 
 from raylite.actors.cluster import data_format, handles, system
 from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster.listing import for_each_primary, list_databases
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.copying import Proven, copy, prove
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
+from raylite.actors.primary.primary import Primary
+from raylite.actors.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention, primary_name
+from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention
 from raylite.router.cli import cluster
 from raylite.router.cli.progress import moving
 from raylite.router.client import api
@@ -27,7 +30,8 @@ from raylite.router.client.background import background
 from raylite.router.client.moments import as_text
 from raylite.router.transfer.moving import Step
 
-_AT_ONCE = 16
+_UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
+"""Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""
 
 
 class BackedUp(msgspec.Struct, frozen=True):
@@ -55,9 +59,9 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
     marker.check(source, settings.system_id)
     with moving("Backing up") as tell:
         tell(Step("uploading the latest writes", 0, 0))
-        entries: list[DatabaseEntry] = background.run(handles.call(REGISTRY, "databases"))
+        entries = background.run(list_databases(handles.call), seconds=None)
         registry_id = marker.read(source).registry_id
-        late = background.run(_upload(entries, registry_id))
+        late = background.run(upload(handles.call, entries, registry_id), seconds=None)
         copy(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=system.data_directory(data_dir)) as folder:
@@ -82,27 +86,29 @@ def _other(place: str, cold: str) -> Store:
     return open_store(address)
 
 
-async def _upload(entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
-    """Has all that is confirmed now uploaded; why it is not, by ids of databases. Those asleep have done so."""
-    few, late = asyncio.Semaphore(_AT_ONCE), dict[str, str]()
-
-    async def upload(actor: str, database_id: str) -> None:
-        async with few:
-            try:
-                await handles.call(actor, "span", database_id, seconds=2 * limits.COLD_FLUSH_SECONDS)
-            except Error as error:
-                late[database_id] = f"the latest writes may be missing from the backup: {error.summary}"
-
+async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
+    """Upload the confirmed writes of the awake databases and the catalogue. Return the problems, by database id."""
+    seconds = 2 * limits.COLD_FLUSH_SECONDS
     awake = [one for one in entries if not one.asleep]
-    await asyncio.gather(*[upload(primary_name(one.name), one.database_id) for one in awake])
-    await upload(REGISTRY, registry_id)
-    if late:  # some may have fallen asleep before their turn
+    failures = {one.database_id: f"no response within {_UPLOAD_SECONDS:g} s" for one in awake}
+
+    async def flush(primary: Primary, database_id: str) -> None:
+        try:
+            await primary.span(database_id)
+        except Error as error:
+            failures[database_id] = error.summary
+        else:
+            failures.pop(database_id, None)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_UPLOAD_SECONDS):
+            await for_each_primary(call, awake, lambda primary, one: flush(primary, one.database_id), seconds)
+    if failures:  # a database that has hibernated meanwhile has uploaded its writes
         with suppress(Error):
-            now: list[DatabaseEntry] = await handles.call(REGISTRY, "databases")
-            for one in now:
-                if one.asleep:
-                    late.pop(one.database_id, None)
-    return late
+            still_awake = {one.database_id for one in await list_databases(call, awake=True)}
+            failures = {one: reason for one, reason in failures.items() if one in still_awake}
+    await flush(remote(Primary, call, REGISTRY, seconds), registry_id)
+    return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
 
 
 def _backed_up(name: str, one: Proven, late: str) -> BackedUp:

@@ -17,7 +17,7 @@ from raylite.router.client.background import background
 @pytest.fixture(autouse=True)
 def databases(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "COLD_SEGMENT_SECONDS", 3600.0)
-    with raylite.local(tmp_path):
+    with raylite.local(tmp_path, settings={"placement": "dedicated"}):
         for name in ("a", "b"):
             database = raylite.connect(name, create=True)
             database.exec("CREATE TABLE t (n)")
@@ -29,7 +29,7 @@ def databases(tmp_path, monkeypatch):
 def upload(path, before=None, *, closing=False):
     async def call(actor, method, *arguments, **options):
         if before is not None:
-            await before(actor, method)
+            await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
         return await api._process.around.call(actor, method, *arguments, **options)
 
     registry_id = DataDirectory(path).holding().record.registry_id
@@ -67,7 +67,7 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     assert upload(tmp_path, delete) == Report(Outcome.COMPLETE)
 
 
-@pytest.mark.parametrize("broken", [("primary:a", "flush"), ("registry", "databases")])
+@pytest.mark.parametrize("broken", [("primary:a", "flush"), ("registry", "page")])
 def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, broken):
     called = set()
 
