@@ -175,9 +175,9 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
-    with CliSession.joined(data_dir) as session:
+    with CliSession.joined(data_dir):
         found = background.run(tokens.all_tokens())
-        names = {one.database_id: one.name for one in session.databases()}
+        names = background.run(tokens.database_names(found), seconds=None)
         output.table([_facts(one, names) for one in found], as_json=as_json, empty="There are no tokens.")
 
 

@@ -12,13 +12,14 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.handles import call
+from raylite.actors.rpc import remote
+from raylite.actors.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.status import Tally
-from raylite.policies.system import primary_name, replica_name
 from raylite.router.cli.indexes import helping
 from raylite.router.client import api
 from raylite.router.client.background import background
-from raylite.router.client.database import DatabaseInfo
+from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
 from raylite.router.dbapi.cursor import without_values
 
@@ -44,8 +45,8 @@ def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]
 
 async def _tallies(info: DatabaseInfo) -> list[Mapping[str, Tally]]:
     """Those of all copies that answer."""
-    actors = (primary_name(info.name), *[replica_name(info.name, one) for one in info.replicas])
-    found = await asyncio.gather(*[call(one, "insights") for one in actors], return_exceptions=True)
+    asked = [remote(Service, call, one).insights() for one in running_actors(info)]
+    found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
 

@@ -22,14 +22,13 @@ from raylite.policies.config import format_setting
 from raylite.policies.errors import Error
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, UnderWay
-from raylite.policies.system import primary_name, replica_name
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
 from raylite.router.cli.insights import Insight
 from raylite.router.cli.progress import console
 from raylite.router.cli.results import ResultTable
 from raylite.router.cli.session import Executed, SystemStatus
-from raylite.router.cli.wording import counted, fault_tolerance, not_responding
-from raylite.router.client.database import DatabaseInfo
+from raylite.router.cli.wording import counted, fault_tolerance, not_responding, runs_in
+from raylite.router.client.database import DatabaseInfo, info_of, running_actors
 from raylite.router.client.moments import bookmark_in, describe
 
 _SHOWN = 200
@@ -109,19 +108,40 @@ def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
         console.print(f"  {one}", highlight=False)
 
 
-def databases(entries: Sequence[DatabaseEntry], *, as_json: bool) -> None:
-    """One line a database."""
-    rows: list[dict[str, object]] = [
-        {
-            "name": one.name,
-            "id": one.database_id,
-            "primary": one.region,
-            "replicas": list(one.replicas),
-            "asleep": one.asleep,
-        }
-        for one in entries
-    ]
-    table(rows, as_json=as_json, empty="There are no databases. Run `raylite create NAME` to create one.")
+def databases(
+    entries: Sequence[DatabaseEntry],
+    *,
+    as_json: bool,
+    detailed: bool = False,
+    empty: str = "There are no databases. Run `raylite create NAME` to create one.",
+) -> None:
+    """Print one row for each database. In JSON, only `detailed` rows say where the database runs."""
+    rows: list[dict[str, object]] = []
+    for one in map(info_of, entries):
+        row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
+        if not as_json:
+            row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
+            row["runs_in"] = runs_in(one.host, asleep=one.asleep)
+        else:
+            row |= {"replicas": list(one.replicas), "asleep": one.asleep}
+            if detailed:
+                row |= {"placement": one.placement, "host": one.host, "on_demand": list(one.on_demand)}
+        rows.append(row)
+    if as_json or not rows:
+        table(rows, as_json=as_json, empty=empty)
+        return
+    # Names must stay whole, because the next page starts after one.
+    shown = Table(
+        *(Column(_label(key), overflow="fold") for key in rows[0]),
+        box=None,
+        pad_edge=False,
+        padding=(0, 1, 0, 0),
+    )
+    for row in rows:
+        shown.add_row(*map(_in_words, row.values()))
+    console.print(shown)
+    if any(one.on_demand for one in entries):
+        console.print("* The replica starts at the first session read in its region.", highlight=False)
 
 
 def info(found: DatabaseInfo, *, as_json: bool) -> None:
@@ -137,12 +157,19 @@ def info(found: DatabaseInfo, *, as_json: bool) -> None:
             highlight=False,
             soft_wrap=True,
         )
+    if found.placement != "auto":
+        console.print(f"Placement: {found.placement}", highlight=False)
     if found.asleep:
         console.print("The database is hibernating. The next query wakes it.")
         return
+    if found.host:
+        console.print(f"The primary runs in {found.host}.", highlight=False)
+    if found.on_demand:
+        regions = ", ".join(found.on_demand)
+        console.print(f"Replicas that start at the first session read: {regions}", highlight=False)
     console.print(actors(found.actors))
     answering = {one.actor for one in found.actors}
-    for one in (primary_name(found.name), *(replica_name(found.name, region) for region in found.replicas)):
+    for one in running_actors(found):
         if one not in answering:
             console.print(not_responding(one), style="red")
 
@@ -184,11 +211,16 @@ def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
 def system(found: SystemStatus, *, as_json: bool) -> None:
     """What is wrong, all actors, and what may be lost."""
     if as_json:
-        _json(msgspec.to_builtins(found))
+        _json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
         return
     for actor in found.missing:
         console.print(not_responding(actor), style="bold red", highlight=False)
     console.print(actors(found.actors, found.homes, console.width))
+    if hosts := [one for one in found.actors if one.role == "host"]:
+        guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
+        console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}", highlight=False)
+    if found.hosted:
+        console.print(f"Databases in hosts (not listed above): {found.hosted:,}", highlight=False)
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
     if found.settings:
@@ -249,9 +281,10 @@ def actors(
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
     for one in statuses:
+        state = counted(one.databases, "guest") if one.role == "host" else one.state
         cells = [
-            one.actor, one.region, str(one.pid), one.state, _short(one.bookmark),
-            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark else "",
+            one.actor, one.region, str(one.pid), state, _short(one.bookmark),
+            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
             f"{one.answering}/{one.needed}" if one.needed else "",
         ]  # fmt: skip
         home = homes.get(one.actor)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
@@ -12,11 +12,17 @@ import msgspec
 
 from raylite.actors.cluster import gateways, handles, nodes, system
 from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.cluster.listing import fetch_page, list_databases
 from raylite.actors.cluster.nodes import Home
+from raylite.actors.host.host import Host
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
+from raylite.actors.service import Service
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.errors import QueryNotFound
+from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.replication import Replication
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
@@ -39,7 +45,8 @@ from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 class SystemStatus(msgspec.Struct, frozen=True):
     """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
     databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
-    those that differ from their defaults."""
+    those that differ from their defaults; hosted: see `Overview`; guests: the guests that `CliSession.activity` chose,
+    by host."""
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -48,6 +55,14 @@ class SystemStatus(msgspec.Struct, frozen=True):
     homes: dict[str, Home] = {}
     crowded: bool = False
     settings: dict[str, float | str] = {}
+    hosted: int = 0
+    guests: dict[str, list[ActorStatus]] = {}
+
+    @property
+    def databases(self) -> int:
+        """The number of databases, awake or not."""
+        names = (*self.missing, *(one.actor for one in self.actors))
+        return sum(name.startswith("primary:") for name in names) + self.hosted + self.asleep
 
     @property
     def is_well(self) -> bool:
@@ -81,6 +96,10 @@ class CliSession:
         """How all actors are."""
         return background.run(self._system())
 
+    def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
+        """As `system`, with each host's busiest guests that match the pattern, and the guests of the named databases."""
+        return background.run(self._activity(pattern, tuple(names)))
+
     def queries(self) -> list[UnderWay]:
         """What all copies have been asked and have not answered, the longest first; each query once."""
         return background.run(self._queries())
@@ -89,17 +108,25 @@ class CliSession:
         """Ends a query, and returns what it was; raises `QueryNotFound`."""
         return background.run(self._cancel(number))
 
-    def create(self, name: str, location: str, replication: str) -> DatabaseEntry:
+    def create(self, name: str, location: str, replication: str, placement: str = "auto") -> DatabaseEntry:
         """Makes a database."""
         for region in Replication.parse(replication).regions:
             background.run(check_region(api.settings(), region))
-        work = api.create_database(name, location_hint=location, replication=replication)
+        work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
     def databases(self) -> list[DatabaseEntry]:
         """All databases."""
-        found: list[DatabaseEntry] = background.run(handles.call(REGISTRY, "databases"))
-        return found
+        return background.run(list_databases(handles.call), seconds=None)
+
+    def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
+        """Return the databases that match, up to `limit` if there is one. See `Registry.page`."""
+        work = fetch_page(handles.call, pattern, after=after, limit=limit, awake=awake)
+        return background.run(work, seconds=None)
+
+    def set_placement(self, name: str, placement: str) -> None:
+        """Choose where a database runs."""
+        background.run(background.run(api.connect_async(name)).set_placement(placement))
 
     def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """Brings a deleted database back."""
@@ -215,9 +242,9 @@ class CliSession:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
     async def _queries(self) -> list[UnderWay]:
-        overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
-        copies = [one for one in overview.actors if one.startswith(("primary:", "replica:"))]
-        asked = [handles.call(one, "queries", seconds=limits.STATUS_SECONDS) for one in copies]
+        overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
+        copies = [one for one in overview.actors if is_copy(one) or one.startswith(HOST_PREFIX)]
+        asked = [remote(Service, handles.call, one, limits.STATUS_SECONDS).queries() for one in copies]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
         # Who forwards a query has had it for longer than who runs it.
@@ -227,12 +254,12 @@ class CliSession:
     async def _cancel(self, number: int) -> UnderWay:
         for one in await self._queries():
             if one.number == number:
-                await handles.call(one.actor, "cancel", number)
+                await remote(Service, handles.call, one.actor).cancel(number)
                 return one
         raise QueryNotFound(f"{number:x}")
 
     async def _system(self) -> SystemStatus:
-        overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
+        overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
         actors = (*overview.actors, *await gateways.all_names())
         statuses = await statuses_of(actors, RaySurroundings())
         answered = {one.actor for one in statuses}
@@ -241,5 +268,22 @@ class CliSession:
         running = await asyncio.to_thread(system.running_settings)
         changed = changed_settings(running.config) if running else {}
         return SystemStatus(
-            statuses, missing, overview.tolerated_nodes, overview.asleep, homes, overview.crowded, changed
+            statuses,
+            missing,
+            overview.tolerated_nodes,
+            overview.asleep,
+            homes,
+            overview.crowded,
+            changed,
+            overview.hosted,
         )
+
+    async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
+        found = await self._system()
+        hosts = [one.actor for one in found.actors if one.role == "host"]
+        asked = [
+            remote(Host, handles.call, one, limits.STATUS_SECONDS).busiest(pattern, names) for one in hosts
+        ]
+        answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
+        guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}
+        return msgspec.structs.replace(found, guests=guests)

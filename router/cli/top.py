@@ -6,7 +6,6 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -16,6 +15,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.policies.errors import Error
+from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 from raylite.router.cli.progress import console
@@ -27,8 +28,9 @@ _FRAME = 8
 _NOTE_WIDTH = 80
 """Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
 LOAD_COLUMNS: Final = {
-    "database": "The name of the database. `registry` is raylite's internal catalogue of databases.",
-    "primary": "The region of the primary.",
+    "database": "The name of the database. `registry` is raylite's internal catalogue of databases. "
+    "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
+    "primary": "The region of the primary, or its host if it runs in one.",
     "queries per s": "The queries per second on the primary and all replicas.",
     "% from replicas": "The share of the queries that replicas served.",
     "latency (ms)": "The mean time from the arrival of a query at an actor until its response.",
@@ -45,7 +47,10 @@ _HEADERS: Final = (
 
 
 class Rate(msgspec.Struct, frozen=True):
-    """What one copy of a database did within a second. seconds: from arrival to answer, of all its queries together."""
+    """What one copy of a database did within a second. seconds: from arrival to answer, of all its queries together.
+
+    host: the host of a guest, whose own rate includes this one. In that rate, `database` is the name of the host.
+    """
 
     database: str
     region: str
@@ -56,11 +61,12 @@ class Rate(msgspec.Struct, frozen=True):
     written: float
     failed: float
     lag_ms: float
+    host: str = ""
 
 
 class Load(msgspec.Struct):
     """What one database did within a second, all copies together. near: by replicas, of all queries; seconds: of a
-    query, in the mean; lag_ms: of the replica that is furthest behind."""
+    query, in the mean; lag_ms: of the replica that is furthest behind; host: of the primary, if it is a guest."""
 
     database: str
     region: str = ""
@@ -71,23 +77,45 @@ class Load(msgspec.Struct):
     written: float = 0.0
     failed: float = 0.0
     lag_ms: float = 0.0
+    host: str = ""
 
 
-def rates(before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float) -> list[Rate]:
-    """Those of all copies. A process that did not answer before counts from now on."""
+def rates(
+    before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
+) -> list[Rate]:
+    """Those of all copies and hosts. A process that did not answer before counts from now on."""
     earlier = {(one.actor, one.pid): one.work for one in before}
     found: list[Rate] = []
     for one in now:
-        if one.role in ("primary", "replica"):
+        if one.role in ("primary", "replica", "host"):
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
+            if (
+                new.queries < old.queries or new.refused < old.refused
+            ):  # a guest restarted in the same process
+                old = new
             did = (
                 new.queries - old.queries, new.seconds - old.seconds, new.rows_read - old.rows_read,
                 new.rows_written - old.rows_written, new.errors - old.errors + new.refused - old.refused,
             )  # fmt: skip
-            queries, seconds, read, written, failed = (count / elapsed for count in did)
-            name, lag_ms = database_of(one.actor), one.lag_ms or 0.0
-            found.append(Rate(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms))
+            queries, seconds, read, written, failed = (max(0, count) / elapsed for count in did)
+            name, lag_ms = one.actor if one.role == "host" else database_of(one.actor), one.lag_ms or 0.0
+            found.append(
+                Rate(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
+            )
     return found
+
+
+def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[Rate]:
+    """Return the rates of the dedicated actors, the hosts and the sampled guests."""
+    found = rates(before.actors, now.actors, elapsed)
+    for host, guests in now.guests.items():
+        found += rates(before.guests.get(host, ()), guests, elapsed, host)
+    return found
+
+
+def total_queries(found: Iterable[Rate]) -> float:
+    """Return the queries per second of the whole system. A guest's queries count once, as its host's."""
+    return sum(one.queries for one in found if not one.host)
 
 
 def loads(found: Iterable[Rate]) -> list[Load]:
@@ -104,15 +132,17 @@ def loads(found: Iterable[Rate]) -> list[Load]:
         if one.role == "replica":
             load.near += one.queries
         else:
-            load.region = one.region
+            load.region, load.host = one.region, one.host
     for load in together.values():
         if load.queries:
             load.near, load.seconds = load.near / load.queries, load.seconds / load.queries
     return sorted(together.values(), key=lambda one: (-one.queries, one.database))
 
 
-def shown(system: SystemStatus, busiest: list[Load], height: int) -> RenderableType:
-    """What is wrong, and as many databases as fit."""
+def shown(
+    system: SystemStatus, busiest: list[Load], height: int, total: float = 0.0, pattern: str = ""
+) -> RenderableType:
+    """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
     trouble = [not_responding(one) for one in system.missing]
     trouble += [f"{one.actor}: {problem}" for one in system.actors for problem in one.problems]
     lines = [_line(one, "red") for one in trouble[: height // 3]]
@@ -121,15 +151,18 @@ def shown(system: SystemStatus, busiest: list[Load], height: int) -> RenderableT
     table.add_column("primary", no_wrap=True)
     for name in _HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
-    for one in busiest[: max(1, height - _FRAME - len(lines))]:
+    room = max(1, height - _FRAME - len(lines))
+    hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: room // 2]
+    databases = [
+        one for one in busiest if not one.database.startswith(HOST_PREFIX) and matches(one.database, pattern)
+    ]
+    for one in (*hosts, *databases)[:room]:
+        near = "" if one in hosts else f"{one.near:.0%}"
         table.add_row(
-            one.database, one.region, f"{one.queries:.1f}", f"{one.near:.0%}", f"{1000 * one.seconds:.2f}",
+            one.database, one.host or one.region, f"{one.queries:.1f}", near, f"{1000 * one.seconds:.2f}",
             f"{one.read:.0f}", f"{one.written:.0f}", f"{one.failed:.1f}", f"{one.lag_ms:.1f}",
         )  # fmt: skip
-    total = sum(map(attrgetter("queries"), busiest))
-    names = (*system.missing, *(one.actor for one in system.actors))
-    databases = sum(name.startswith("primary:") for name in names) + system.asleep
-    inventory = f"{counted(databases, 'database')} ({system.asleep:,} hibernating)"
+    inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
     notes = [*textwrap.wrap(fault_tolerance(system.tolerated_nodes), _NOTE_WIDTH), UNCOUNTED_READS]
     return Group(_line(head), *lines, *map(_line, notes), "", table)
@@ -139,7 +172,7 @@ def _line(text: str, style: str = "") -> Text:
     return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
-def watch(ask: Callable[[], SystemStatus], seconds: float) -> None:
+def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
     """Shows it until Ctrl-C; where nobody looks, once."""
     before, began = ask(), time.monotonic()
     with (
@@ -155,8 +188,8 @@ def watch(ask: Callable[[], SystemStatus], seconds: float) -> None:
                     raise
                 live.update(Text(str(error), "red"), refresh=True)
                 continue
-            busiest = loads(rates(before.actors, now.actors, at - began))
-            live.update(shown(now, busiest, console.height), refresh=True)
+            found = system_rates(before, now, at - began)
+            live.update(shown(now, loads(found), console.height, total_queries(found), pattern), refresh=True)
             if not console.is_terminal:
                 return
             before, began = now, at

@@ -12,6 +12,11 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
+def runs_in(host: str, *, asleep: bool) -> str:
+    """Say where a database's primary runs. The host of a dedicated actor is ""."""
+    return "hibernating" if asleep else host or "dedicated"
+
+
 def not_responding(actor: str) -> str:
     """Return the problem line for an actor that did not report its status."""
     return f"{actor} does not respond"

@@ -5,19 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import TypeVar
 
 from raylite.actors.cluster.handles import RaySurroundings, changing
 from raylite.actors.machine import boottime
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
+from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
+from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
-from raylite.policies.system import REGISTRY, primary_name, replica_name
-from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.policies.system import REGISTRY
+from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
 from raylite.router.client.routing_table import RoutingTableWatcher
+
+T = TypeVar("T")
 
 
 class DatabaseAdmin:
@@ -36,65 +43,71 @@ class DatabaseAdmin:
 
     async def describe(self) -> DatabaseInfo:
         """Return the database's placement and the status of its actors."""
-        known: DatabaseEntry = await self._around.call(REGISTRY, "lookup", self._name)
-        actors = (primary_name(known.name), *(replica_name(known.name, one) for one in known.replicas))
-        statuses = () if known.asleep else await statuses_of(actors, self._around)
-        return DatabaseInfo(
-            known.name, known.database_id, known.region, known.replicas, statuses, known.fork, known.asleep
-        )
+        entry = await self._registry().lookup(self._name)
+        placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
+        for one in placements:
+            self._around.locations.remember(one.actor, one.host)
+        return info_of(entry, await statuses_of([one.actor for one in placements], self._around))
+
+    async def set_placement(self, mode: PlacementMode) -> None:
+        """Record where the database is to run."""
+        if (await self._registry().lookup(self._name)).database_id != self._database_id:
+            raise DatabaseNotFound(self._name)
+        with changing(self._name):
+            await self._registry(limits.START_SECONDS).set_placement(self._name, mode.value)
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark for a point in time."""
-        found: str = await self._ask_primary("moment", time_us)
-        return found
+        return await self._ask_primary(lambda primary: primary.moment(self._database_id, time_us))
 
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to a bookmark."""
         seconds = self._config.max_query_seconds
-        await self._ask_primary("prepare", bookmark, seconds=seconds)  # changes nothing, so it can be retried
+        # Preparing changes nothing, so it can be retried.
+        await self._ask_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
         actor = (await self._routing.entry(self._name)).primary.actor
         with changing(self._name):
-            found: Restored = await self._around.call(
-                actor, "restore", self._database_id, bookmark, seconds=seconds
+            return await remote(Primary, self._around.call, actor, seconds).restore(
+                self._database_id, bookmark
             )
-        return found
 
     async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
         database_name(name)
         with contextlib.suppress(DatabaseNotFound):
-            await self._around.call(REGISTRY, "lookup", name)
+            await self._registry().lookup(name)
             raise DatabaseExists(name)
-        fork_id, fork = await self._ask_primary("fork", bookmark)
+        fork_id, fork = await self._ask_primary(lambda primary: primary.fork(self._database_id, bookmark))
         where = (await self._routing.entry(self._name)).primary.region
         with changing(name):
-            entry: DatabaseEntry = await self._around.call(
-                REGISTRY, "create", name, where, where, "auto", fork_id, fork, seconds=limits.START_SECONDS
+            entry = await self._registry(limits.START_SECONDS).create(
+                name, where, where, "auto", fork_id, fork
             )
         return await self._open(entry, where)
 
     async def verify(self) -> Verified:
         """Check the database's integrity."""
-        found: Verified = await self._ask_primary("verify", seconds=self._config.max_query_seconds)
-        return found
+        seconds = self._config.max_query_seconds
+        return await self._ask_primary(lambda primary: primary.verify(self._database_id), seconds)
 
     async def span(self) -> TimeSpan:
         """Return the period that time travel can reach."""
-        found: TimeSpan = await self._ask_primary("span")
-        return found
+        return await self._ask_primary(lambda primary: primary.span(self._database_id))
+
+    def _registry(self, seconds: float = limits.CALL_SECONDS) -> Registry:
+        return remote(Registry, self._around.call, REGISTRY, seconds)
 
     async def _ask_primary(
         self,
-        method: str,
-        *arguments: object,
+        request: Callable[[Primary], Awaitable[T]],
         seconds: float = limits.COLD_FLUSH_SECONDS + limits.CALL_SECONDS,
-    ) -> Any:
+    ) -> T:
         """Call an idempotent method of the primary, and retry while the primary restarts."""
         until = boottime() + limits.START_SECONDS
         while True:
             actor = (await self._routing.entry(self._name)).primary.actor
             try:
-                return await self._around.call(actor, method, self._database_id, *arguments, seconds=seconds)
+                return await request(remote(Primary, self._around.call, actor, seconds))
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:
@@ -104,6 +117,6 @@ class DatabaseAdmin:
 
 async def statuses_of(actors: Sequence[str], around: RaySurroundings) -> tuple[ActorStatus, ...]:
     """Return the status of each actor that responds."""
-    asked = [around.call(actor, "status", seconds=limits.STATUS_SECONDS) for actor in actors]
+    asked = [remote(Service, around.call, actor, limits.STATUS_SECONDS).status() for actor in actors]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return tuple(one for one in found if isinstance(one, ActorStatus))

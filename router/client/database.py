@@ -12,12 +12,14 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from raylite.actors.transfers import Stop
-from raylite.policies.catalogue import Fork
+from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
+from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
+from raylite.policies.system import primary_name, replica_name
 from raylite.policies.transfer import Kind
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
@@ -196,6 +198,10 @@ class AsyncDatabase:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
         return await self._desk.describe()
 
+    async def set_placement(self, placement: str) -> None:
+        """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
+        await self._desk.set_placement(PlacementMode.parse(placement))
+
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> Asked:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
@@ -219,6 +225,10 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
         fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
             source database's name), `bookmark` and `time_us` (Unix time in microseconds).
         asleep: Whether the database is hibernating. The next query wakes a hibernating database.
+        placement: The placement that was chosen for this database: `auto`, `dedicated` or `shared`.
+        host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
+            database hibernates.
+        on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.
     """
 
     name: str
@@ -228,6 +238,24 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
     actors: tuple[ActorStatus, ...]
     fork: Fork | None = None
     asleep: bool = False
+    placement: str = "auto"
+    host: str = ""
+    on_demand: tuple[str, ...] = ()
+
+
+def info_of(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
+    """Return the public form of a catalogue entry. Not part of the public API."""
+    host = "" if entry.asleep else entry.route.primary.host
+    return DatabaseInfo(
+        entry.name, entry.database_id, entry.region, entry.replicas, actors, entry.fork, entry.asleep,
+        entry.placement, host, entry.on_demand,
+    )  # fmt: skip
+
+
+def running_actors(info: DatabaseInfo) -> list[str]:
+    """Return the names of the primary and replicas that should be running. Not part of the public API."""
+    started = [replica_name(info.name, one) for one in info.replicas if one not in info.on_demand]
+    return [] if info.asleep else [primary_name(info.name), *started]
 
 
 class Desk(Protocol):
@@ -235,6 +263,10 @@ class Desk(Protocol):
 
     async def describe(self) -> DatabaseInfo:
         """Return the database's placement and the status of its actors."""
+        ...
+
+    async def set_placement(self, mode: PlacementMode) -> None:
+        """Record where the database is to run."""
         ...
 
     async def moment(self, time_us: int) -> str:

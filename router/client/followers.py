@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raylite.actors.cluster import handles
+from raylite.actors.cluster.listing import list_databases
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.status import Overview
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, follower_number, primary_name
 from raylite.router.client.background import background
 
@@ -29,7 +32,7 @@ def replace_follower(follower: str, other: str = "", done: Done | None = None) -
     """
     for name in (follower, other or follower):
         _check(name)
-    databases = background.run(_databases(follower))
+    databases = background.run(_databases(follower), seconds=None)
     return _replace_all([(name, follower) for name in databases], other, done)
 
 
@@ -39,9 +42,7 @@ def rebalance(done: Done | None = None) -> dict[str, str]:
     Without this what was made on the first node of a cluster is lost with that node, for all five are there. Returns
     who came, by the name of the database. Raises as `replace_follower`.
     """
-    crowded: dict[str, tuple[str, ...]] = background.run(
-        handles.call(REGISTRY, "crowded", seconds=limits.START_SECONDS)
-    )
+    crowded = background.run(_registry(limits.START_SECONDS).crowded())
     return _replace_all([(name, one) for name, followers in crowded.items() for one in followers], "", done)
 
 
@@ -75,18 +76,19 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     """
     for one in gone:
         _check(one)
-    found: RebuiltDatabase = background.run(
-        handles.call(REGISTRY, "recover", name, tuple(gone), seconds=limits.RECOVERY_SECONDS), seconds=None
-    )
-    return found
+    return background.run(_registry(limits.RECOVERY_SECONDS).recover(name, tuple(gone)), seconds=None)
+
+
+def _registry(seconds: float = limits.CALL_SECONDS) -> Registry:
+    return remote(Registry, handles.call, REGISTRY, seconds)
 
 
 async def _databases(follower: str) -> list[str]:
     """The names of all databases that may have it as a follower, the registry's own first."""
-    overview: Overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
+    overview = await _registry(limits.START_SECONDS).overview()
     if follower not in overview.actors:
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
-    entries: list[DatabaseEntry] = await handles.call(REGISTRY, "databases", seconds=limits.START_SECONDS)
+    entries = await list_databases(handles.call, seconds=limits.START_SECONDS)
     asked = [one for one in entries if not one.asleep or _has(one, follower)]
     return [REGISTRY_DATABASE, *(one.name for one in asked if one.members)]  # the others are only begun
 
@@ -98,10 +100,9 @@ def _has(entry: DatabaseEntry, follower: str) -> bool:
 async def _replace(name: str, follower: str, other: str) -> str:
     primary = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
     if primary != REGISTRY:
-        await handles.call(REGISTRY, "wake", name)
+        await _registry().wake(name)
     seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
-    newcomer: str = await handles.call(primary, "replace_follower", follower, other, seconds=seconds)
-    return newcomer
+    return await remote(Primary, handles.call, primary, seconds).replace_follower(follower, other)
 
 
 def _check(name: str) -> None:

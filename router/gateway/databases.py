@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from raylite.actors.cluster import handles
+from raylite.actors.cluster.listing import fetch_page
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
@@ -50,18 +53,18 @@ class GatewayDatabases:
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """See `Management`."""
-        seconds = limits.START_SECONDS
         with handles.changing(name):
-            return await _registry("create", name, location_hint, self._region, replication, seconds=seconds)
+            return await _registry(limits.START_SECONDS).create(
+                name, location_hint, self._region, replication
+            )
 
-    async def databases(self) -> list[DatabaseEntry]:
+    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
         """See `Management`."""
-        found: list[DatabaseEntry] = await handles.call(REGISTRY, "databases")
-        return found
+        return await fetch_page(handles.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """See `Management`."""
-        return await _registry("lookup", name)
+        return await _registry().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
         """See `Management`."""
@@ -71,23 +74,20 @@ class GatewayDatabases:
         """See `Management`."""
         known = await self.lookup(name)
         with handles.changing(known.name):
-            return await _registry("replicate", known.name, replication, seconds=limits.START_SECONDS)
+            return await _registry(limits.START_SECONDS).replicate(known.name, replication)
 
     async def delete(self, name: str) -> None:
         """See `Management`."""
         known = await self.lookup(name)
         with handles.changing(known.name):
-            await handles.call(
-                REGISTRY, "delete", known.name, known.database_id, seconds=limits.START_SECONDS
-            )
+            await _registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """See `Management`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         with handles.changing(new_name or name):
-            return await _registry("undelete", name, new_name, seconds=seconds)
+            return await _registry(seconds).undelete(name, new_name)
 
 
-async def _registry(method: str, *arguments: object, seconds: float = limits.CALL_SECONDS) -> DatabaseEntry:
-    entry: DatabaseEntry = await handles.call(REGISTRY, method, *arguments, seconds=seconds)
-    return entry
+def _registry(seconds: float = limits.CALL_SECONDS) -> Registry:
+    return remote(Registry, handles.call, REGISTRY, seconds)

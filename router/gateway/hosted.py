@@ -17,8 +17,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import handles
 from raylite.actors.metrics import Metric
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
+from raylite.actors.service import Service
 from raylite.policies import limits
-from raylite.policies.status import Overview
 from raylite.policies.system import REGISTRY, Settings
 from raylite.policies.tokens import Scope as May
 from raylite.policies.tokens import Token
@@ -109,14 +111,13 @@ def own_application(
 
 
 async def _tokens() -> list[Token]:
-    found: list[Token] = await handles.call(REGISTRY, "tokens")
-    return found
+    return await remote(Registry, handles.call, REGISTRY).tokens()
 
 
 async def _metrics() -> list[Metric]:
     """Of all actors that answer."""
-    overview: Overview = await handles.call(REGISTRY, "overview", seconds=limits.START_SECONDS)
-    asked = [handles.call(one, "metrics", seconds=limits.STATUS_SECONDS) for one in overview.actors]
+    overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
+    asked = [remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors]
     answers = await asyncio.gather(*asked, return_exceptions=True)
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 
 from raylite.actors.cluster import handles
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import ParameterError
+from raylite.actors.cluster.listing import list_databases
+from raylite.actors.registry.registry import Registry
+from raylite.actors.rpc import remote
+from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.system import REGISTRY
 from raylite.policies.tokens import (
     ID_BYTES,
@@ -18,6 +22,9 @@ from raylite.policies.tokens import (
     text_of,
     token_name,  # fmt: skip
 )
+
+_SINGLE_LOOKUPS = 100
+"""For more databases than this, reading the catalogue in pages takes fewer calls."""
 
 _DAY_US = 86_400 * 1_000_000
 
@@ -35,7 +42,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         )
     database_id = ""
     if database:
-        entry: DatabaseEntry = await handles.call(REGISTRY, "lookup", database)
+        entry = await _registry().lookup(database)
         database_id = entry.database_id
     secret, now_us = secrets.token_hex(SECRET_BYTES), time.time_ns() // 1000
     expires_us = now_us + round(days * _DAY_US) if days else 0
@@ -49,17 +56,33 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         expires_us,
     )
     with handles.changing(f"token {name!r}"):
-        await handles.call(REGISTRY, "add_token", token)
+        await _registry().add_token(token)
     return token, text_of(token.token_id, secret)
 
 
 async def all_tokens() -> list[Token]:
     """All of them, by name."""
-    found: list[Token] = await handles.call(REGISTRY, "tokens")
-    return found
+    return await _registry().tokens()
 
 
 async def revoke(name: str) -> None:
     """Ends the token of this name, in all gateways within a moment; raises `NotAllowed` if there is none."""
     with handles.changing(f"token {name!r}"):
-        await handles.call(REGISTRY, "revoke_token", name)
+        await _registry().revoke_token(name)
+
+
+async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
+    """Return the names of the tokens' databases, by id. A deleted database is left out."""
+    ids = sorted({one.database_id for one in tokens if one.database_id})
+    if len(ids) > _SINGLE_LOOKUPS:
+        return {one.database_id: one.name for one in await list_databases(handles.call)}
+    names: dict[str, str] = {}
+    for database_id in ids:
+        with suppress(DatabaseNotFound):
+            entry = await _registry().lookup(database_id)
+            names[entry.database_id] = entry.name
+    return names
+
+
+def _registry() -> Registry:
+    return remote(Registry, handles.call, REGISTRY)

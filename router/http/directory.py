@@ -12,6 +12,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
 from raylite.policies.names import region_name
+from raylite.policies.patterns import containing
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import as_text
 from raylite.router.http.endpoints import DATABASE, DATABASES, Endpoints
@@ -79,10 +80,9 @@ class Directory:
         The list is sorted by name. The `name` parameter selects databases whose names contain that string.
         Requires the `read` scope for all databases.
         """
-        found = [one for one in await self._management.databases() if name in one.name]
-        begin = (page - 1) * per_page
-        shown = [_summary(one) for one in found[begin : begin + per_page]]
-        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": len(found)}
+        found = await self._management.page(containing(name), (page - 1) * per_page, per_page)
+        shown = [_summary(one) for one in found.entries]
+        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
         return answered(shown, result_info=info)
 
     async def create_database(self, request: Request, account: Account, body: NewDatabase) -> Response:

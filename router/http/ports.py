@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.query.router import Router
@@ -114,8 +114,8 @@ class Management(Protocol):
         """
         ...
 
-    async def databases(self) -> list[DatabaseEntry]:
-        """All, by name; raises an `Unavailable`."""
+    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+        """Return some of the databases whose names match a pattern, by name. Raises an `Unavailable`."""
         ...
 
     async def lookup(self, name: str) -> DatabaseEntry:

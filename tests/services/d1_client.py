@@ -14,8 +14,9 @@ from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 from tests.services.test_archiving import ColdSystem
 
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound
+from raylite.policies.patterns import matches
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.application import application
@@ -56,8 +57,9 @@ class LocalDatabases:
         self._entries[name] = entry
         return entry
 
-    async def databases(self) -> list[DatabaseEntry]:
-        return sorted(self._entries.values(), key=lambda one: one.name)
+    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+        found = [one for name, one in sorted(self._entries.items()) if matches(name, pattern)]
+        return DatabasePage(tuple(found[offset : offset + limit]), len(found))
 
     async def lookup(self, name: str) -> DatabaseEntry:
         for entry in self._entries.values():

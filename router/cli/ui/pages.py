@@ -15,9 +15,8 @@ from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of
 from raylite.router.cli.dataset import cities
-from raylite.router.cli.top import Load, Rate
+from raylite.router.cli.top import Load, Rate, total_queries
 from raylite.router.cli.ui.parts import (
     GRAY,
     draw,
@@ -51,22 +50,26 @@ class Pages:
         tolerance = ui.label().classes("text-sm")
         chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-56")
         ui.label(UNCOUNTED_READS).classes("text-xs")
-        search = ui.input("Find a database").props("clearable dense").classes("w-64")
+        search = ui.input("Find a database").props("clearable dense debounce=300").classes("w-64")
         grid = ui.aggrid(grid_of(LOADS, [])).classes("w-full h-96")
 
-        def show() -> None:
+        async def show() -> None:
             show_problems(problems, watched.problems)
             figures.clear()
             with figures:
-                total = sum(one.queries for one in (watched.looks[-1].rates if watched.looks else ()))
+                total = total_queries(watched.looks[-1].rates if watched.looks else ())
                 figure(f"{total:,.0f}", "queries per second")
-                figure(f"{len(watched.databases):,}", "databases")
+                figure(f"{watched.status.databases:,}", "databases")
+                figure(f"{watched.status.hosted:,}", "in hosts")
                 figure(f"{watched.status.asleep:,}", "hibernating")
             if watched.status.actors:  # there are none until the first status arrives
                 tolerance.set_text(fault_tolerance(watched.status.tolerated_nodes))
             draw(chart, lines("Queries per second, by region", watched.series("", lambda one: one.queries)))
-            grid.options["rowData"] = [_shown(one) for one in watched.busiest(search.value or "")]
-            grid.update()
+            part = search.value or ""
+            rows = await watched.busiest(part)
+            if part == (search.value or ""):  # otherwise a newer search is running
+                grid.options["rowData"] = [_shown(load, place) for load, place in rows]
+                grid.update()
 
         search.on_value_change(show)
         grid.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['data']['database']}"))
@@ -115,7 +118,7 @@ class Pages:
         ui.label(UNCOUNTED_READS).classes("text-xs")
 
         def show() -> None:
-            copies = [one for one in watched.status.actors if _is_copy(one, name)]
+            copies = watched.copies(name)
             show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
             draw(world, self._map(copies))
             grid.options["rowData"] = [
@@ -159,12 +162,9 @@ class Pages:
 WORLD: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
 
 
-def _is_copy(actor: ActorStatus, name: str) -> bool:
-    return actor.role in ("primary", "replica") and database_of(actor.actor) == name
-
-
 LOADS: Final = (
-    ("database", "database"), ("region", "primary region"), ("queries", "queries/s"), ("near", "% from replicas"),
+    ("database", "database"), ("region", "primary region"), ("place", "runs in"), ("queries", "queries/s"),
+    ("near", "% from replicas"),
     ("ms", "mean latency (ms)"), ("read", "rows read/s"), ("written", "rows written/s"), ("failed", "failed/s"),
     ("lag", "max lag (ms)"),
 )  # fmt: skip
@@ -174,9 +174,9 @@ COPIES: Final = (
 )  # fmt: skip
 
 
-def _shown(one: Load) -> dict[str, object]:
+def _shown(one: Load, place: str) -> dict[str, object]:
     return {
-        "database": one.database, "region": one.region, "queries": round(one.queries, 1),
+        "database": one.database, "region": one.region, "place": place, "queries": round(one.queries, 1),
         "near": round(100 * one.near), "ms": round(1000 * one.seconds, 2), "read": round(one.read),
         "written": round(one.written), "failed": round(one.failed, 1), "lag": round(one.lag_ms, 1),
     }  # fmt: skip

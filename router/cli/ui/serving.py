@@ -9,6 +9,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 from urllib.parse import parse_qs
 
@@ -67,7 +68,7 @@ def application(watched: Watched, key: str) -> FastAPI:
 
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serves until Ctrl-C. ready: gets the address to open."""
-    watched, key = Watched(session.system, session.databases), secrets.token_urlsafe(16)
+    watched, key = Watched(partial(session.activity, ""), session.page), secrets.token_urlsafe(16)
     app = application(watched, key)
     listener = socket.create_server((host, port))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))

@@ -6,22 +6,26 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Error
+from raylite.policies.patterns import containing
+from raylite.policies.status import ActorStatus
+from raylite.policies.system import database_of
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.top import Load, Rate, loads, rates
-from raylite.router.cli.wording import not_responding
+from raylite.router.cli.top import Load, Rate, loads, system_rates
+from raylite.router.cli.wording import not_responding, runs_in
 
 KEPT: Final = 300
 """Looks at the system that are remembered."""
 SHOWN: Final = 200
 """Databases that a page lists at once; a search finds the others."""
-_LISTED_EVERY: Final = 5
-"""The catalogue is read with every so manieth look: it may have many thousand databases."""
+_FOLLOWED: Final = 32
+"""Databases whose pages were open last. They are sampled even if they are not among a host's busiest."""
 
 
 class Look(msgspec.Struct, frozen=True):
@@ -32,17 +36,20 @@ class Look(msgspec.Struct, frozen=True):
 
 
 class Watched:
-    """Asks for all of it every few seconds. status, databases: as they were last; problem: why that was not now, or "";
+    """Asks for all of it every few seconds. status: as it was last; problem: why that was not now, or "";
     looks: the last minutes."""
 
     def __init__(
-        self, ask: Callable[[], SystemStatus], list_all: Callable[[], list[DatabaseEntry]], every: float = 2.0
+        self,
+        ask: Callable[[Sequence[str]], SystemStatus],
+        page: Callable[[str, int], DatabasePage],
+        every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
-        self.databases: dict[str, DatabaseEntry] = {}
+        self._followed: deque[str] = deque(maxlen=_FOLLOWED)
         self.problem = ""
         self.looks: deque[Look] = deque(maxlen=KEPT)
-        self._ask, self._list_all, self._every = ask, list_all, every
+        self._ask, self._page, self._every = ask, page, every
         self._looked_at, self._count = 0.0, 0
 
     async def run(self) -> None:
@@ -54,15 +61,13 @@ class Watched:
     async def look(self) -> None:
         """Once."""
         try:
-            status = await asyncio.to_thread(self._ask)
-            if not self._count % _LISTED_EVERY:
-                self.databases = {one.name: one for one in await asyncio.to_thread(self._list_all)}
+            status = await asyncio.to_thread(self._ask, tuple(self._followed))
         except Error as error:  # the registry is failing over, say
             self.problem = f"The figures on this page could not be refreshed: {error.summary}"
             return
         now = time.monotonic()
         if self._count:
-            found = rates(self.status.actors, status.actors, now - self._looked_at)
+            found = system_rates(self.status, status, now - self._looked_at)
             self.looks.append(Look(time.time(), found))
         self.status, self._looked_at, self.problem = status, now, ""
         self._count += 1
@@ -74,19 +79,37 @@ class Watched:
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
 
-    def busiest(self, part: str = "") -> list[Load]:
-        """The databases whose names have this part, those that do something first; at most SHOWN."""
-        found = loads(self.looks[-1].rates if self.looks else ())
-        awake = {one.database for one in found}
-        found += [Load(name, one.region) for name, one in sorted(self.databases.items()) if name not in awake]
-        return [one for one in found if part in one.database][:SHOWN]
+    async def busiest(self, part: str = "") -> list[tuple[Load, str]]:
+        """Return up to `SHOWN` databases whose names contain `part`, busiest first, and where each runs."""
+        entries: Sequence[DatabaseEntry] = ()
+        with suppress(Error):  # `look` reports that the registry does not respond
+            entries = (await asyncio.to_thread(self._page, containing(part), SHOWN)).entries
+        sampled = [one for one in (self.looks[-1].rates if self.looks else ()) if one.role != "host"]
+        places = {
+            one.database: runs_in(one.host, asleep=False) for one in sampled if one.role == "primary"
+        } | {one.name: runs_in(one.route.primary.host, asleep=one.asleep) for one in entries}
+        found = {one.database: one for one in loads(sampled) if part in one.database}
+        for one in entries:
+            found.setdefault(one.name, Load(one.name)).region = one.region
+        return [(one, places.get(one.database, "")) for one in [*found.values()][:SHOWN]]
+
+    def copies(self, database: str) -> list[ActorStatus]:
+        """Return the last status of a database's primary and replicas, and include them in the next samples."""
+        if database not in self._followed:
+            self._followed.append(database)
+        guests = (one for some in self.status.guests.values() for one in some)
+        return [
+            one
+            for one in (*self.status.actors, *guests)
+            if one.role in ("primary", "replica") and database_of(one.actor) == database
+        ]
 
     def series(self, database: str, value: Callable[[Rate], float]) -> dict[str, list[tuple[float, float]]]:
         """By copy, or by region for all databases together (""): moments, milliseconds since 1970, and values."""
         found: dict[str, dict[float, float]] = {}
         for look in self.looks:
             for one in look.rates:
-                if database in ("", one.database):
+                if one.database == database if database else not one.host:
                     name = f"{one.region} {one.role}" if database else one.region
                     line = found.setdefault(name, {})
                     line[look.at] = line.get(look.at, 0.0) + value(one)

@@ -37,6 +37,7 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
         5.0,
         1.0,
         7.0,
+        "",
     )
     assert (quiet.database, quiet.queries) == ("quiet", 0.0)
 

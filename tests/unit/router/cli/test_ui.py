@@ -9,8 +9,9 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
+from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.rows import Row, cell, difference
@@ -36,24 +37,30 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
     ]
     known = [entry(name) for name in ("shop", *(f"quiet-{n}" for n in range(2 * SHOWN)))]
 
-    def ask() -> SystemStatus:
+    def ask(names: Sequence[str]) -> SystemStatus:
         answer = answers.pop(0)
         if isinstance(answer, SystemStatus):
             return answer
         raise answer
 
+    def page(pattern: str, limit: int) -> DatabasePage:
+        found = [one for one in known if matches(one.name, pattern)]
+        return DatabasePage(tuple(found[:limit]), len(found))
+
     async def body() -> None:
-        watched = Watched(ask, lambda: known)
+        watched = Watched(ask, page)
         await watched.look()
         assert not watched.looks
         await watched.look()
         assert "failing over" in watched.problems[0]
         await watched.look()
         assert watched.problems == ["primary:shop: it is full"]
-        busiest = watched.busiest()
+        busiest = [load for load, _ in await watched.busiest()]
         assert (busiest[0].database, len(busiest)) == ("shop", SHOWN)
         assert busiest[0].near == pytest.approx(0.75)
-        assert [one.database for one in watched.busiest("quiet-399")] == ["quiet-399"]
+        assert [(one.database, place) for one, place in await watched.busiest("quiet-399")] == [
+            ("quiet-399", "dedicated")
+        ]
         lines = watched.series("shop", lambda one: one.queries)
         assert list(lines) == ["enam primary", "weur replica"]
         assert lines["weur replica"][0][1] == pytest.approx(3 * lines["enam primary"][0][1], rel=0.01)

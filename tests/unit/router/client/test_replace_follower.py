@@ -6,7 +6,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import handles
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import Overview
@@ -35,8 +35,8 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
 
     async def call(actor: str, method: str, *arguments: object, seconds: float = 10.0) -> object:
         made.append((actor, method, *arguments))
-        if method == "databases":
-            return ENTRIES
+        if method == "page":
+            return DatabasePage(tuple(ENTRIES), len(ENTRIES))
         if method == "overview":
             return Overview(("registry", "follower:0", "follower:1"), 1)
         if actor == ill:
