@@ -59,9 +59,9 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
     marker.check(source, settings.system_id)
     with moving("Backing up") as tell:
         tell(Step("uploading the latest writes", 0, 0))
-        entries = background.run(list_databases(handles.call), seconds=None)
+        entries = background.run(list_databases(handles.call))
         registry_id = marker.read(source).registry_id
-        late = background.run(upload(handles.call, entries, registry_id), seconds=None)
+        late = background.run(upload(handles.call, entries, registry_id))
         copy(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=system.data_directory(data_dir)) as folder:

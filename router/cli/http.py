@@ -177,7 +177,7 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
     with CliSession.joined(data_dir):
         found = background.run(tokens.all_tokens())
-        names = background.run(tokens.database_names(found), seconds=None)
+        names = background.run(tokens.database_names(found))
         output.table([_facts(one, names) for one in found], as_json=as_json, empty="There are no tokens.")
 
 

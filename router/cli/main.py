@@ -11,15 +11,13 @@ import msgspec
 
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
-from raylite.policies.config import Config
+from raylite.policies.config import PLACEMENTS, Config
 from raylite.policies.errors import Error, Invalid
-from raylite.policies.replication import Replication
 from raylite.router.cli import cluster, output
 from raylite.router.cli.backup import back_up
 from raylite.router.cli.backup import restore as restored
 from raylite.router.cli.commands import (
     TIME_FORMAT,
-    UNKNOWN_REGIONS,
     create_option,
     data_option,
     database_argument,
@@ -31,6 +29,7 @@ from raylite.router.cli.commands import (
     time_travel,
     verify,
 )
+from raylite.router.cli.databases import create, list_, placement
 from raylite.router.cli.demo import run as run_demo
 from raylite.router.cli.files import INPUT, read_sql
 from raylite.router.cli.help import Group, argument
@@ -38,11 +37,11 @@ from raylite.router.cli.http import serve, serve_at, token
 from raylite.router.cli.insights import MEASURES
 from raylite.router.cli.insights import insights as found_insights
 from raylite.router.cli.migration_commands import migrations
+from raylite.router.cli.monitoring import status, top
 from raylite.router.cli.resolve import resolve
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.settings import parse_overrides
 from raylite.router.cli.simulate import simulate
-from raylite.router.cli.top import LOAD_COLUMNS, watch
 from raylite.router.cli.wording import counted
 
 FAILED = 1
@@ -50,7 +49,7 @@ REFUSED = 3
 
 SECTIONS: Final = {
     "Start and stop": ("up", "down", "demo"),
-    "Databases": ("create", "list", "info", "execute", "migrations", "delete", "undelete"),
+    "Databases": ("create", "list", "info", "execute", "migrations", "placement", "delete", "undelete"),
     "Import and export": ("import", "export"),
     "Time travel and backups": ("time-travel", "fork", "backup", "restore", "verify"),
     "Monitoring": ("status", "top", "ui", "queries", "cancel", "insights"),
@@ -125,6 +124,7 @@ def main() -> None:
         "raylite up",
         "raylite up --regions enam,weur --wan --http 8787",
         "raylite up --set query_seconds=120 --set sqlite_heap_bytes=2GiB",
+        "raylite up --placement shared",
         "# Use an existing Ray cluster",
         "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
     ]
@@ -154,6 +154,13 @@ def main() -> None:
     help="Days of history to keep for time travel and undelete.  [default: the previous setting, or 30]",
 )
 @click.option(
+    "--placement",
+    "mode",
+    type=click.Choice(PLACEMENTS),
+    help="Where databases run: `dedicated` in their own actors, `shared` in hosts, or `auto` in either. "
+    "See `raylite placement`.  [default: the previous setting, or auto]",
+)
+@click.option(
     "--set",
     "assignments",
     multiple=True,
@@ -176,6 +183,7 @@ def up(
     cold: str,
     hibernate: float,
     retention: float,
+    mode: str | None,
     assignments: tuple[str, ...],
     port: int | None,
     data_dir: Path | None,
@@ -189,10 +197,10 @@ def up(
     The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
     Ray's dashboard URL and authentication token.
 
-    If raylite is already running, the command does not change raylite's settings, and fails if --set asks for a
-    different value. --http still starts the HTTP API.
+    If raylite is already running, the command does not change raylite's settings, and fails if --set or
+    --placement asks for a different value. --http still starts the HTTP API.
     """
-    overrides = parse_overrides(assignments)
+    overrides = parse_overrides(assignments, mode)
     found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan, overrides=overrides)
     if port is not None:
         with CliSession.joined(data_dir):
@@ -352,52 +360,6 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     output.show(found, as_json=as_json)
 
 
-@main.command(
-    definitions={"Columns": output.ACTOR_COLUMNS},
-    examples=["raylite status", "raylite status --json | jq .tolerated_nodes"],
-)
-@data_option
-@json_option
-def status(data_dir: Path | None, as_json: bool) -> None:
-    """Show raylite's problems, actors and fault tolerance.
-
-    The fault tolerance is the number of nodes that can be lost without losing committed data. In a wide terminal, the
-    table of actors has extra columns for node, uptime and database size.
-
-    The exit status is 1 if an actor does not respond or reports a problem.
-    """
-    with CliSession.joined(data_dir) as session:
-        found = session.system()
-        output.system(found, as_json=as_json)
-    if not found.is_well:
-        raise SystemExit(1)
-
-
-@main.command(
-    definitions={"Columns": LOAD_COLUMNS}, examples=["raylite top", "raylite top --every 10 > load.txt"]
-)
-@click.option(
-    "--every",
-    default=2.0,
-    type=click.FloatRange(0.2),
-    show_default=True,
-    metavar="SECONDS",
-    help="The number of seconds between screen updates.",
-)
-@data_option
-def top(every: float, data_dir: Path | None) -> None:
-    """Watch the load and problems of all databases.
-
-    The busiest database is listed first. Press Ctrl-C to quit. If standard output is not a terminal, the command
-    prints one report and exits.
-
-    A client on the same node as a replica can read the replica's file directly. These in-process reads are not counted,
-    so the real query rate can be much higher than the rate shown.
-    """
-    with CliSession.joined(data_dir) as session:
-        watch(session.system, every)
-
-
 @main.command(examples=["raylite ui", "raylite ui --port 0"])
 @click.option(
     "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
@@ -479,59 +441,6 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
         output.replaced(session.replace_follower(follower, other), as_json=as_json)
 
 
-@main.command(
-    examples=["raylite create shop", "raylite create orders --location weur --replication weur,apac"]
-)
-@argument(
-    "name",
-    f"The name of the new database: up to {limits.NAME_CHARACTERS} letters, digits, hyphens and underscores, "
-    "starting with a letter or digit.",
-)
-@click.option(
-    "--location",
-    default="",
-    metavar="REGION",
-    help="The region in which to run the database's primary. "
-    "If that region has no node, the nearest region with a node is used.  [default: this node's region]",
-)
-@click.option(
-    "--replication",
-    default="auto",
-    show_default=True,
-    metavar="VALUE",
-    help="Where to run read replicas. Give a comma-separated list of regions, `auto` for every region that has a "
-    f"node, or `disabled` for no replicas. {UNKNOWN_REGIONS}",
-)
-@data_option
-@json_option
-def create(name: str, location: str, replication: str, data_dir: Path | None, as_json: bool) -> None:
-    """Create an empty database."""
-    with CliSession.joined(data_dir) as session:
-        entry = session.create(name, location, replication)
-        output.databases([entry], as_json=as_json)
-    for region in Replication.parse(replication).unmet(entry.replicas):
-        output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
-
-
-@main.command(
-    name="list",
-    definitions={
-        "Columns": {
-            "primary": "The region of the primary.",
-            "replicas": "The regions that have a read replica.",
-            "hibernating": "Whether the database's processes are stopped until its next query.",
-        }
-    },
-    examples=["raylite list", "raylite list --json | jq -r '.[].name'"],
-)
-@data_option
-@json_option
-def list_(data_dir: Path | None, as_json: bool) -> None:
-    """List all databases."""
-    with CliSession.joined(data_dir) as session:
-        output.databases(session.databases(), as_json=as_json)
-
-
 @main.command(definitions={"Columns": output.ACTOR_COLUMNS}, examples=["raylite info shop"])
 @database_argument
 @data_option
@@ -539,7 +448,8 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Show a database's regions, size and replication lag.
 
-    The output has one row for the primary and one for each replica. The command does not wake a hibernating database.
+    The output says where the database runs, and has one row for the primary and one for each running replica. The
+    command does not wake a hibernating database.
     """
     with CliSession.joined(data_dir) as session:
         output.info(session.info(name), as_json=as_json)
@@ -743,6 +653,11 @@ def execute(
         output.executed(found, as_json=as_json)
 
 
+main.add_command(create)
+main.add_command(list_)
+main.add_command(placement)
+main.add_command(status)
+main.add_command(top)
 main.add_command(time_travel)
 main.add_command(fork)
 main.add_command(verify)

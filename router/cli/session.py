@@ -97,7 +97,7 @@ class CliSession:
         return background.run(self._system())
 
     def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """As `system`, with each host's busiest guests that match the pattern, and the guests of the named databases."""
+        """As `system`, with each host's busiest matching guests and the guests of the named databases."""
         return background.run(self._activity(pattern, tuple(names)))
 
     def queries(self) -> list[UnderWay]:
@@ -117,12 +117,12 @@ class CliSession:
 
     def databases(self) -> list[DatabaseEntry]:
         """All databases."""
-        return background.run(list_databases(handles.call), seconds=None)
+        return background.run(list_databases(handles.call))
 
     def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
         """Return the databases that match, up to `limit` if there is one. See `Registry.page`."""
         work = fetch_page(handles.call, pattern, after=after, limit=limit, awake=awake)
-        return background.run(work, seconds=None)
+        return background.run(work)
 
     def set_placement(self, name: str, placement: str) -> None:
         """Choose where a database runs."""

@@ -71,7 +71,7 @@ class DatabaseAdmin:
                 self._database_id, bookmark
             )
 
-    async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
+    async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
         database_name(name)
         with contextlib.suppress(DatabaseNotFound):
@@ -81,7 +81,7 @@ class DatabaseAdmin:
         where = (await self._routing.entry(self._name)).primary.region
         with changing(name):
             entry = await self._registry(limits.START_SECONDS).create(
-                name, where, where, "auto", fork_id, fork
+                name, where, where, "auto", fork_id, fork, "", mode.value
             )
         return await self._open(entry, where)
 

@@ -141,10 +141,13 @@ class AsyncDatabase:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
         return await self._desk.restore(await self._bookmark_at(moment))
 
-    async def fork(self, name: str, moment: Moment | None = None) -> AsyncDatabase:
+    async def fork(
+        self, name: str, moment: Moment | None = None, *, placement: str = "auto"
+    ) -> AsyncDatabase:
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
+        mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._bookmark_at(moment)
-        return await self._desk.fork(name, bookmark)
+        return await self._desk.fork(name, bookmark, mode)
 
     async def _bookmark_at(self, moment: Moment) -> str:
         return bookmark_in(moment) or await self._desk.moment(past_time_us(moment))
@@ -277,7 +280,7 @@ class Desk(Protocol):
         """Restore the database to its state at a bookmark."""
         ...
 
-    async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
+    async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Create a database from the state at a bookmark, or from the current state if the bookmark is empty."""
         ...
 

@@ -32,7 +32,7 @@ def replace_follower(follower: str, other: str = "", done: Done | None = None) -
     """
     for name in (follower, other or follower):
         _check(name)
-    databases = background.run(_databases(follower), seconds=None)
+    databases = background.run(_databases(follower))
     return _replace_all([(name, follower) for name in databases], other, done)
 
 

@@ -701,7 +701,7 @@ class Database(_Waiting):
         """
         return background.run(self._inner.restore(moment), self._maintenance_seconds)
 
-    def fork(self, name: str, moment: Moment | None = None) -> Database:
+    def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
 
         Forking needs cold storage. The fork reuses this database's snapshots and logs in cold storage instead of
@@ -710,6 +710,7 @@ class Database(_Waiting):
         Args:
             name: The name of the new database.
             moment: A bookmark or a time, as for `Database.at`. The default is the current state.
+            placement: Where the new database runs. See `Database.set_placement`.
 
         Returns:
             A handle for the new database. The handle's region is the region of this database's primary.
@@ -717,6 +718,7 @@ class Database(_Waiting):
         Raises:
             DatabaseExists: A database named `name` already exists.
             InvalidName: `name` is not a valid database name.
+            ParameterError: `placement` is invalid.
             BookmarkError: The bookmark is not in the retained history.
             OutcomeUnknown: The fork may or may not have been created.
             Error: The past state could not be read. See `Database.at`.
@@ -729,7 +731,7 @@ class Database(_Waiting):
             ```
         """
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
-        return Database(background.run(self._inner.fork(name, moment), seconds))
+        return Database(background.run(self._inner.fork(name, moment, placement=placement), seconds))
 
     def verify(self) -> Verified:
         """Rebuild the database from cold storage in a temporary file, and compare that file with the live database.
@@ -851,3 +853,18 @@ class Database(_Waiting):
             Unreachable: raylite's registry of databases did not respond.
         """
         return _run_read_only(self._inner.info(), limits.START_SECONDS)
+
+    def set_placement(self, placement: str) -> None:
+        """Choose where the database runs. An awake database moves in the background.
+
+        Args:
+            placement: `"dedicated"` for actors of its own, `"shared"` for hosts that it shares with other databases, or
+                `"auto"` to follow the system's `placement` setting.
+
+        Raises:
+            ParameterError: `placement` is none of these values.
+            DatabaseNotFound: The database was deleted.
+            Unreachable: raylite's registry of databases did not respond.
+            OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
+        """
+        background.run(self._inner.set_placement(placement), 2 * limits.START_SECONDS)

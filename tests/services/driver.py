@@ -55,7 +55,7 @@ class Driver:
     async def restore(self, bookmark: str) -> Restored:
         return await self._primary().restore(self._id, bookmark)
 
-    async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
+    async def fork(self, name: str, bookmark: str, mode: str) -> AsyncDatabase:
         raise NotImplementedError("there is no registry here")
 
     async def verify(self) -> Verified:

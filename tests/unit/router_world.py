@@ -109,7 +109,7 @@ class World:
     async def restore(self, bookmark: str) -> Restored:
         return Restored(mark(10), bookmark)
 
-    async def fork(self, name: str, bookmark: str) -> AsyncDatabase:
+    async def fork(self, name: str, bookmark: str, mode: str) -> AsyncDatabase:
         self.forked = (name, bookmark)
         return AsyncDatabase(Router(name, "weur", self, self), "another", self)
 

@@ -108,6 +108,7 @@ def test_the_dashboard_has_answers_and_a_full_disk_an_alert(watched: tuple[Prome
         one["expr"].replace("$database", ".*").replace("$__rate_interval", "1m")
         for panel in panels
         for one in panel["targets"]
+        if "raylite_host_" not in one["expr"]  # one database starts no host
     ]
 
     def unanswered() -> list[str]:

@@ -35,6 +35,7 @@ PRIMARY = ActorStatus(
 )
 REPLICA = ActorStatus("replica:shop:apac", "replica", "apac", 1, "serving", lag_ms=250.0)
 FOLLOWER = ActorStatus("follower:0", "follower", "weur", 1, "storing", databases=9)
+HOST = ActorStatus("host:weur:0", "host", "weur", 1, "serving", lag_ms=0.0, databases=9, capacity=1000)
 
 
 def execution(read: int | None = None, written: int | None = None, error: Error | None = None) -> Execution:
@@ -113,10 +114,19 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
     assert texts["b"] is texts["d"] is None
 
 
+def test_guest_keeps_few_statements() -> None:
+    served = Responder("primary:shop", "weur", primary=True)
+    served.join_host(Responder("host:weur:0", "weur", primary=False))
+    for number in range(3 * responses.GUEST_TALLIED_TEXTS):
+        query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
+        served.answer(query, execution(), MARK, 0.0)
+    assert responses.GUEST_TALLIED_TEXTS // 2 <= len(served.tallies) <= responses.GUEST_TALLIED_TEXTS
+
+
 def metrics() -> list[Metric]:
     return [
         one
-        for status in (PRIMARY, REPLICA, FOLLOWER)
+        for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
         for one in measured(status, Responder("", "", primary=False))
     ]
 

@@ -68,6 +68,13 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     assert started["overrides"] == {"result_rows": 10, "result_bytes": 1 << 20}
 
 
+def test_placement_option_is_a_setting(up, monkeypatch):
+    given = {}
+    monkeypatch.setattr(cluster, "up", lambda *_, **options: given.update(options) or {"started": True})
+    assert up("--placement", "shared").exit_code == 0
+    assert given["overrides"] == {"placement": "shared"}
+
+
 def test_running_system_refuses_a_different_value(up, monkeypatch):
     monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
     monkeypatch.setattr(system, "join", lambda _: None)

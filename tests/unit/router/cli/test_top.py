@@ -10,7 +10,7 @@ from rich.console import Console
 
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.top import LOAD_COLUMNS, Load, loads, rates, shown
+from raylite.router.cli.top import LOAD_COLUMNS, Load, loads, rates, shown, system_rates, total_queries
 
 
 def copy(actor: str, work: Work, pid: int = 1, lag_ms: float | None = None) -> ActorStatus:
@@ -72,6 +72,26 @@ def frame(system: SystemStatus) -> list[str]:
     text = StringIO()
     Console(file=text, width=80, height=24).print(shown(system, [Load("shop"), Load("registry")], 24))
     return text.getvalue().splitlines()
+
+
+def hosted(total: int, **guests: int) -> SystemStatus:
+    sample = [copy(f"primary:{name}", Work(count)) for name, count in guests.items()]
+    return SystemStatus(
+        (copy("host:weur:0", Work(total)),), (), 0, hosted=900, guests={"host:weur:0": sample}
+    )
+
+
+def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
+    found = system_rates(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
+    text = StringIO()
+    Console(file=text, width=80).print(shown(hosted(0), loads(found), 24, total_queries(found), "a*"))
+    lines = text.getvalue().splitlines()
+    assert lines[0].endswith("100 queries/s, 900 databases (0 hibernating)")
+    assert [line.split()[:3] for line in lines[-3:]] == [
+        ["host:weur:0", "weur", "100.0"],
+        ["a1", "host:weur:0", "30.0"],
+        ["a2", "host:weur:0", "0.0"],  # it restarted within the host's process
+    ]
 
 
 def test_notes_are_complete_in_80_columns() -> None:

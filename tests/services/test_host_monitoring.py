@@ -1,0 +1,101 @@
+"""What a host reports about its guests."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from tests.services.local_system import LocalSystem
+
+from raylite.actors.host import monitor
+from raylite.actors.host.host import Host
+from raylite.actors.stream.codec import decode_payload, encode_payload, from_failure
+from raylite.policies.errors import Cancelled, StatementError
+from raylite.policies.hosting import Assignments
+from raylite.policies.query import Mode, Query, Statement
+from raylite.policies.system import PrimaryConfig
+
+NAMES = ("a", "b", "c")
+
+
+@asynccontextmanager
+async def hosted(path):
+    system = LocalSystem(path)
+    await system.start()
+    host = system.around.services["host:enam:0"] = Host("host:enam:0", "enam", system.settings, system.around)
+    configs = [
+        PrimaryConfig(
+            name * 16, name, await system._found(name * 16, lambda _: None), "enam", str(path / name)
+        )
+        for name in NAMES
+    ]
+    await host.assign(Assignments(1, tuple(configs)))
+
+    async def query(name, sql):
+        guest = host.guests.find(f"primary:{name}")
+        system.around.services[guest.name] = guest
+        try:
+            return await system.query(guest.name, sql, database_id=name * 16, seconds=60.0)
+        finally:
+            del system.around.services[guest.name]
+
+    try:
+        for name in NAMES:
+            await query(name, "CREATE TABLE t (n)")
+        yield host, query
+    finally:
+        await system.stop()
+
+
+def test_totals_do_not_fall_when_a_guest_closes_and_name_no_database(tmp_path):
+    async def counters(host):
+        return {
+            (name, tags.get("le")): value
+            for name, value, tags in await host.metrics()
+            if name.endswith(("_total", "_bucket", "_sum", "_count"))
+        }
+
+    async def body():
+        async with hosted(tmp_path) as (host, query):
+            with pytest.raises(StatementError):
+                await query("a", "SELECT * FROM missing")
+            before = await counters(host)
+            assert before["raylite_writes_total", None] == before["raylite_query_seconds_bucket", "+Inf"] == 3
+            assert before["raylite_errors_total", None] == 1
+            await host.assign(Assignments(2, close=("primary:a",)))
+            assert await counters(host) == before
+            metrics = await host.metrics()
+            assert {tags.get("database") for _, _, tags in metrics} == {None, "_hosted"}
+            assert [value for name, value, _ in metrics if name == "raylite_host_guests"] == [2]
+            assert await host.flush() == {}
+
+    asyncio.run(body())
+
+
+def test_busiest_guests_are_limited_and_filtered(tmp_path, monkeypatch):
+    monkeypatch.setattr(monitor, "BUSIEST_GUESTS", 1)
+
+    async def body():
+        async with hosted(tmp_path) as (host, query):
+            for name in "bbbca":
+                await query(name, "SELECT 1")
+            await query("c", "SELECT 1")
+            assert [one.actor for one in await host.busiest("", ())] == ["primary:b"]
+            assert [one.actor for one in await host.busiest("[^b]", ("a",))] == ["primary:c", "primary:a"]
+
+    asyncio.run(body())
+
+
+def test_queries_of_guests_are_listed_and_cancelled(tmp_path):
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
+
+    async def body():
+        async with hosted(tmp_path) as (host, _), asyncio.timeout(60):
+            query = Query("b" * 16, Mode.RUN, (Statement(endless),), "", 60.0, number=0x5F3A)
+            reply = asyncio.create_task(host.call_guest("primary:b", "ask", encode_payload(query)))
+            while not (running := await host.queries()):
+                await asyncio.sleep(0.01)
+            assert (running[0].actor, running[0].number) == ("primary:b", query.number)
+            await host.call_guest("primary:b", "cancel", query.number)
+            assert isinstance(from_failure(decode_payload(await reply)), Cancelled)
+
+    asyncio.run(body())
