@@ -13,17 +13,19 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_IDLE_SECONDS: Final = 5.0
+"""A thread without work for this long exits. Starting another takes about 0.1 ms."""
 
 
 class DaemonExecutor(Executor):
-    """Runs calls on up to `max_workers` daemon threads, which start on demand and do not delay the process's exit."""
+    """Runs calls on up to `max_workers` daemon threads, which start on demand and exit when idle."""
 
-    def __init__(self, max_workers: int, name: str) -> None:
-        self._max_workers, self._name = max_workers, name
+    def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_SECONDS) -> None:
+        self._max_workers, self._name, self._idle_seconds = max_workers, name, idle_seconds
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._workers: list[threading.Thread] = []
@@ -51,18 +53,30 @@ class DaemonExecutor(Executor):
         with self._lock:
             self._is_shut_down = True
             cancelled = list(self._unfinished) if cancel_futures else []
+            workers = list(self._workers)
         for future in cancelled:
             future.cancel()
-        for _ in self._workers:
+        for _ in workers:
             self._calls.put(None)
         if wait:
-            for worker in self._workers:
+            for worker in workers:
                 worker.join()
 
     def _work(self) -> None:
-        while (call := self._calls.get()) is not None:
+        while (call := self._next_call()) is not None:
             self._run(*call)
             del call  # an idle thread must not keep the arguments and the result alive
+
+    def _next_call(self) -> tuple[Future[Any], Callable[[], Any]] | None:
+        """Wait for a call. Return None if this thread is to exit."""
+        while True:
+            try:
+                return self._calls.get(timeout=self._idle_seconds)
+            except queue.Empty:
+                with self._lock:
+                    if self._calls.empty():  # otherwise `submit` has just counted on this thread
+                        self._workers.remove(threading.current_thread())
+                        return None
 
     def _run(self, future: Future[T], work: Callable[[], T]) -> None:
         try:

@@ -15,7 +15,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.chain import Chain, Segments, Step
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
-from raylite.actors.cold.segment import Entry, cut
+from raylite.actors.cold.segment import Contents, Entry, cut
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptySource, PageSource, Run, write_snapshot
 from raylite.actors.cold.store import Object, Store
@@ -95,6 +95,10 @@ class Archive:
         return write_snapshot(self.store, EmptySource(self.database_id), None, run)
 
     def upload(self, after: Bookmark, pieces: Sequence[bytes]) -> SegmentName:
+        """Upload a segment as `append` does, and return its name."""
+        return self.append(after, pieces).name
+
+    def append(self, after: Bookmark, pieces: Sequence[bytes]) -> Contents:
         """The segment of these confirmed pieces behind `after`, held: written, durable, and read back whole.
 
         `after` is a place that is held already. What is there under that name and damaged is replaced. Raises what the
@@ -103,12 +107,11 @@ class Archive:
         segment = cut(self.database_id, after, pieces)
         self.store.put(str(segment.name), segment.data)
         try:
-            self.reader.verified(segment.name)
+            return self.reader.verified(segment.name)
         except Corrupt:
             self.store.delete(str(segment.name))
             self.store.put(str(segment.name), segment.data)
-            self.reader.verified(segment.name)
-        return segment.name
+            return self.reader.verified(segment.name)
 
     def snapshot(self, source: PageSource, run: Run, damaged: Collection[str] = ()) -> Manifest:
         """The snapshot of `source`, held. damaged: chunks that must not be taken over, but written anew.

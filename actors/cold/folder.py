@@ -28,6 +28,8 @@ from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
 T = TypeVar("T")
 
 TEMPORARY: Final = "tmp"
+_MAX_DURABLE_FOLDERS: Final = 4096
+"""Folders that are remembered as synced. Forgetting one costs another sync."""
 
 
 class FolderSyncs:
@@ -69,6 +71,10 @@ class FolderStore(ObjectStore):
     def put(self, name: str, data: bytes) -> None:
         """See `Store.put`."""
         self._run(lambda: self._put(name, data))
+
+    def sync(self, name: str) -> None:
+        """See `Store.sync`. The bytes and the parent folders were synced before the object got its name."""
+        self._run(lambda: self._syncs.folder((self._path / name).parent))
 
     def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
         def where_the_marker_is() -> T:
@@ -118,6 +124,8 @@ class FolderStore(ObjectStore):
         folder.mkdir(exist_ok=True)
         self._syncs.folder(folder.parent)
         with self._lock:
+            if len(self._durable) >= _MAX_DURABLE_FOLDERS:
+                self._durable.clear()
             self._durable.add(folder)
 
     def _clean(self) -> None:

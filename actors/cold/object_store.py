@@ -47,6 +47,7 @@ T = TypeVar("T")
 _CLOCK: Final = "clock"
 _TEXT_CHARACTERS: Final = 300
 _RETRIES: Final = 3
+_PAGE_OBJECTS: Final = 1000
 _FAR: Final = 1 << 62
 _OS_ERROR: Final = re.compile(r"\(os error (\d+)\)")
 _SAID: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
@@ -85,6 +86,9 @@ class ObjectStore:
             raise Unreachable(f"cold storage {self._address}", reason)
 
         self._run(make)
+
+    def sync(self, name: str) -> None:
+        """See `Store.sync`. A provider lists only durable objects, so this sends no request."""
 
     def _create(self, name: str, data: bytes) -> bool:
         """Send one conditional put. Return whether the object exists afterwards."""
@@ -127,9 +131,13 @@ class ObjectStore:
         """See `Store.list`. The whole listing is held in memory, about 300 bytes an object."""
 
         found: list[Object] = []
-        pages = iter(obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=1000))
+        pages = iter(
+            obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=_PAGE_OBJECTS)
+        )
         while page := self._run(lambda: next(pages, None)):  # there may be thousands: each has its own time
             found += [Object(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
+            if len(page) < _PAGE_OBJECTS:  # only the last page is shorter
+                break
         return sorted(found)
 
     def delete(self, name: str) -> None:

@@ -44,6 +44,10 @@ class Rescue:
         """See `Store.put`."""
         self._store.put(self._put_aside(name), data)
 
+    def sync(self, name: str) -> None:
+        """See `Store.sync`."""
+        self._store.sync(name)
+
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """See `Store.read`."""
         found = self._store.read(name, first, size)

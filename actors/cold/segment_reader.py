@@ -67,6 +67,10 @@ class SegmentReader:
         _check_name(contents, name)
         return contents
 
+    def forget(self) -> None:
+        """Free the cached segments."""
+        self._known.clear()
+
     def _open(self, name: SegmentName) -> _Known:
         found = self._known.get(name)
         if found is None:

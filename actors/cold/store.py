@@ -41,6 +41,10 @@ class Store(Protocol):
         """
         ...
 
+    def sync(self, name: str) -> None:
+        """Make a listed object durable. Its writer may have ended before `put` returned."""
+        ...
+
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """`size` bytes from offset `first` (all without a size), fewer only at the end; None: no such object."""
         ...

@@ -68,6 +68,7 @@ class Uploading:
         self._failures = 0
         self._retry_at = 0.0
         self._problem = ""
+        self._start_at = 0.0
 
     def confirmed(self, size: int, now: float) -> None:
         """More is confirmed, `size` bytes of pieces."""
@@ -81,12 +82,18 @@ class Uploading:
         if not self.covers(place):
             self._hurry = place
 
+    def defer(self, until: float) -> None:
+        """Do not inspect the archive before `until`, unless an upload becomes urgent."""
+        self._start_at = until
+
     def next_at(self) -> float | None:
         """When `begin` will have something to do; None: not before something else happens."""
         if self._under_way:
             return None
-        if self.held is None or self._hurry or self.waiting_bytes >= COLD_SEGMENT_BYTES:
+        if self._hurry or self.waiting_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
+        if self.held is None:
+            return max(self._retry_at, self._start_at)
         if self._oldest is None:
             return None
         return max(self._retry_at, self._oldest + COLD_SEGMENT_SECONDS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
@@ -10,10 +11,10 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from raylite.actors.cold.access import as_problem
 from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment import Contents
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.store import fetch_small
 from raylite.actors.cold.upload_schedule import Cut, Look, Uploading, UploadState
 from raylite.actors.core.piece import decode_header, describe_all
 from raylite.policies.bookmark import Bookmark
@@ -22,6 +23,8 @@ from raylite.policies.limits import COLD_LACKED
 
 T = TypeVar("T")
 _FAILING = "uploads to cold storage are failing: "
+_FRESH_SECONDS = 1.0
+"""An upload this soon after an inspection of the archive does not list the archive again."""
 
 
 class Source(Protocol):
@@ -67,6 +70,18 @@ class Ground(Protocol):
         ...
 
 
+class Watcher(Protocol):
+    """Learns from an uploader when the archive may need maintenance."""
+
+    def inspected(self, held: Held | None) -> None:
+        """Receive the result of a full inspection of the archive."""
+        ...
+
+    def extended(self) -> None:
+        """Note that a segment was added without such an inspection."""
+        ...
+
+
 class Uploader:
     """One database's uploads, on one event loop. on_held is told every newer entry that is held, in order.
 
@@ -80,6 +95,8 @@ class Uploader:
         self.core, self.gap = Uploading(), asyncio.Event()
         self._archive, self._source, self._ground, self._on_held = archive, source, ground, on_held
         self.foreign: Bookmark | None = None
+        self.watcher: Watcher | None = None
+        self._inspected_at = -math.inf
         self._wake = asyncio.Event()
         self._moved = asyncio.Event()
         self._last_us = self._lacked = 0
@@ -161,12 +178,20 @@ class Uploader:
         finally:
             if problem:
                 self.core.failed(problem, self._ground.now(), self._ground.jitter())
+            self._archive.reader.forget()  # an idle database must not keep segments in memory
             self._moved.set()
 
     async def _attempt(self, todo: Look | Cut) -> str:
         """What went wrong, "" if nothing did."""
+        is_fresh = self._ground.now() - self._inspected_at < _FRESH_SECONDS
+        self._inspected_at = -math.inf
         try:
-            if isinstance(todo, Look) or await self._ground.work(partial(self._has_others, todo.after)):
+            if isinstance(todo, Cut) and not self._source.waiting_bytes(todo.after):
+                self.core.uploaded(todo.after, None, 0, drained=True)  # counted after a flush had uploaded it
+                return ""
+            if isinstance(todo, Look) or (
+                not is_fresh and await self._ground.work(partial(self._has_others, todo.after))
+            ):
                 held = await self._ground.work(self._archive.held)
                 if not await self.may_change(held):
                     return self.state().problem
@@ -174,8 +199,10 @@ class Uploader:
                     await self._look(held)
                     return ""
             await self._cut(todo)
+            if self.watcher is not None and not is_fresh:
+                self.watcher.extended()
         except Error as error:
-            return f"{_FAILING}{error.summary}"
+            return f"{_FAILING}{as_problem(error) if self.core.held is None else error.summary}"
         return ""
 
     def _has_others(self, end: Bookmark) -> bool:
@@ -186,15 +213,17 @@ class Uploader:
     async def _look(self, found: Held | None) -> None:
         held, end = await self._ground.work(partial(self._find, found))
         self.core.found(held, end, self._source.waiting_bytes(held), self._ground.now())
+        self._inspected_at = self._ground.now()
         self._on_held(held)
+        if self.watcher is not None:
+            self.watcher.inspected(found)
 
     def _find(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
         """The last whole entry that is held, and where the log that is held ends: inside a large one perhaps."""
         if held is not None:
             self._last_us = held.last_us
             if held.chain.steps:  # who wrote that may have ended before it was durable
-                newest = str(held.chain.steps[-1].segment)
-                self._archive.store.put(newest, fetch_small(self._archive.store, newest))
+                self._archive.store.sync(str(held.chain.steps[-1].segment))
             return held.newest.bookmark, held.chain.end
         # A fork's archive begins before its log does, so what has none is no fork.
         run = Run(self._ground.nonce(), self._ground.now)
@@ -220,9 +249,8 @@ class Uploader:
         if not found:
             self.core.uploaded(todo.after, None, 0, drained=drained)
             return
-        pieces = await self._ground.work(partial(until_set_back, found, self._last_us))
+        pieces, contents = await self._ground.work(partial(self._upload, todo.after, found))
         drained = drained and len(pieces) == len(found)
-        contents = await self._ground.work(lambda: self._upload(todo.after, pieces))
         self._last_us = contents.entries[-1].time_us
         whole = next((one.place for one in reversed(contents.entries) if one.last), None)
         size = sum(map(len, pieces))
@@ -230,9 +258,9 @@ class Uploader:
         if whole is not None:
             self._on_held(whole)
 
-    def _upload(self, after: Bookmark, pieces: list[bytes]) -> Contents:
-        name = self._archive.upload(after, pieces)
-        return self._archive.reader.contents(name)
+    def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], Contents]:
+        pieces = until_set_back(found, self._last_us)
+        return pieces, self._archive.append(after, pieces)
 
     async def _pieces(self, todo: Cut) -> tuple[list[bytes], bool]:
         """Pieces for one segment, and whether these are all that was confirmed when this began.

@@ -10,7 +10,9 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors import machine, threads
-from raylite.actors.primary.archiving import as_problem
+from raylite.actors.cold import pools
+from raylite.actors.cold.access import as_problem
+from raylite.actors.cold.schedule import start_delay
 from raylite.actors.storage.files import full_or
 from raylite.policies import limits
 from raylite.policies.errors import Error
@@ -63,7 +65,9 @@ class Drill:
         while True:
             await asyncio.sleep(self._pause())
             try:
-                await self.passed(await self._verify())
+                async with pools.drill_turn():
+                    found = await self._verify()
+                await self.passed(found)
             except Error as error:
                 self._failed = f"cold storage could not be verified: {as_problem(error)}"
                 self._failures += 1
@@ -83,7 +87,7 @@ class Drill:
             return min(longer, limits.DRILL_SECONDS * 0.1)
         assert self._last is not None, "it was noted at the start"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.here.random()) - (self._clock() - self._last.at)
-        return min(max(due, 0.0), limits.DRILL_SECONDS)
+        return min(due, limits.DRILL_SECONDS) if due > 0 else start_delay(-due, limits.DRILL_SECONDS)
 
 
 def _read(path: Path) -> _Note | None:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from raylite.actors import threads
-from raylite.actors.cold.boot import advance, advance_to, open_archive
+from raylite.actors.cold import pools
+from raylite.actors.cold.access import Access
+from raylite.actors.cold.boot import advance, advance_to
 from raylite.actors.core import messages as m
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
@@ -15,20 +19,42 @@ from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
 Read = Callable[[Bookmark], Awaitable[m.Pieces | m.Missing]]
-Advance = Callable[[Generation, Bookmark | None], Generation]
-"""Brings a file to what cold storage holds, or to exactly that entry, see `cold.boot`; blocks."""
+
+
+class Advance:
+    """Applies the log in cold storage to a file, never beyond the entry `until`."""
+
+    def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
+        self._settings, self._database_id, self._until = settings, database_id, until
+
+    async def __call__(self, generation: Generation, goal: Bookmark | None) -> Generation:
+        """Bring the file to `goal`, or to the newest entry in cold storage. Do nothing without cold storage.
+
+        The thread writes to the copy's directory, so a cancellation waits for it. It ends at its next request.
+        """
+        if not self._settings.cold:
+            return generation
+        access = Access(self._settings, self._database_id)
+        archive = access.archive()
+        job = (
+            partial(advance_to, archive, generation, goal)
+            if goal
+            else partial(advance, archive, generation, self._until)
+        )
+        future = asyncio.get_running_loop().run_in_executor(pools.restores(), job)
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError:
+            access.fence()
+            with suppress(Exception):
+                await threads.join(future)
+            raise
+        return future.result()
 
 
 def advance_by(settings: Settings, database_id: str, until: Bookmark) -> Advance:
-    """By the system's cold storage, if it has one; never beyond `until`."""
-
-    def advanced(generation: Generation, goal: Bookmark | None) -> Generation:
-        if not settings.cold:
-            return generation
-        archive = open_archive(settings.cold, settings.system_id, database_id)
-        return advance_to(archive, generation, goal) if goal else advance(archive, generation, until)
-
-    return advanced
+    """Return the `Advance` for a database."""
+    return Advance(settings, database_id, until)
 
 
 async def bring_up(
@@ -48,11 +74,14 @@ async def bring_up(
 
 
 async def _reach(read: Read, advance: Advance, generation: Generation, place: Bookmark) -> Generation:
+    first: m.Pieces | None = None
     if generation.certain.digest != place.digest:
         found = await read(generation.certain)
-        if isinstance(found, m.Missing) and found.base.sequence > generation.certain.sequence:
+        if isinstance(found, m.Pieces):
+            first = found
+        elif found.base.sequence > generation.certain.sequence:
             generation = await _from_cold(read, advance, generation, found.base)
-    generation = await _replay(read, generation, place)
+    generation = await _replay(read, generation, place, first)
     if generation.goal is not None:
         raise Corrupt(
             "the database file",
@@ -68,10 +97,10 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     """
     behind = generation.certain
     with suppress(Unreachable):
-        generation = await threads.run(advance, generation, None)
+        generation = await advance(generation, None)
         if isinstance(await read(generation.certain), m.Pieces):
             return generation
-    generation = await threads.run(advance, generation, base)
+    generation = await advance(generation, base)
     if generation.certain == behind:
         raise Unreachable(
             "cannot rebuild the database file",
@@ -81,10 +110,11 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     return generation
 
 
-async def _replay(read: Read, generation: Generation, place: Bookmark) -> Generation:
+async def _replay(read: Read, generation: Generation, place: Bookmark, first: m.Pieces | None) -> Generation:
+    """Apply the followers' log up to `place`. `first` is its first batch, if that was already read."""
     with Replay(generation, place) as replay:
         while replay.reached.digest != place.digest:
-            found = await read(replay.reached)
+            found, first = first or await read(replay.reached), None
             if isinstance(found, m.Missing) or not found.pieces:
                 raise Corrupt(
                     "the database file",

@@ -24,8 +24,7 @@ from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 DATABASE: Final = "database"
 MARKS: Final = "marks"
 """What a replica tells readers on its node: see `actors/replica/near.py`."""
-SCRATCH: Final = "scratch-"
-"""Prefix of the temporary folders in which a primary restores its database from cold storage."""
+_SCRATCH: Final = "scratch-"
 _LOCK: Final = "lock"
 _RECORD: Final = "record"
 _NEW_RECORD: Final = "record.new"
@@ -155,7 +154,7 @@ class Directory:
         with contextlib.ExitStack() as undo:
             undo.callback(directory.release)
             for name in sorted(os.listdir(path)):
-                if name == _SPOOL or name.startswith(SCRATCH):
+                if name == _SPOOL or name.startswith(_SCRATCH):
                     shutil.rmtree(path / name, ignore_errors=True)
             for name in sorted(os.listdir(path.parent)):
                 if name.startswith(f"{path.name}{_FRESH}"):
@@ -235,6 +234,11 @@ class Directory:
         os.ftruncate(self._lock, 0)
         os.pwrite(self._lock, text.encode(), 0)
         return text
+
+
+def scratch_folder(directory: Path) -> Path:
+    """Return an unused path for a temporary folder in a copy's directory. The next owner removes leftovers."""
+    return directory / f"{_SCRATCH}{token_hex(8)}"
 
 
 def generations_at(place: Path) -> list[Path]:

@@ -4,6 +4,7 @@
     record                   what the database file holds, and in which boot of the machine that was true
     generation-00000007/     database, database-wal, database-shm of the process that uses it now; a replica's marks
     keys                     a primary's: which writes it made lately (see `Keys`), and at which entry that was so
+    drill, swept             a primary's: when its archive was last verified and swept
     transfers/               whole databases on their way in or out; emptied at a start
 
 SQLite believes every whole transaction that it finds in a `-wal`, confirmed or not. So a process never opens what an

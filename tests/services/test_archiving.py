@@ -220,6 +220,7 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
         assert primary.relay is not None
         assert primary.relay.core.leader is not None
         primary.relay.core.leader.window.added += COLD_WAITING_BYTES + 1
+        archiving.confirmed()
 
         async def is_refused() -> bool:
             return archiving.refusal is not None

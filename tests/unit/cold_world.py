@@ -64,6 +64,9 @@ class MemoryStore:
         self.objects.setdefault(name, (data, self.time))
         self._written()
 
+    def sync(self, name: str) -> None:
+        self._begin("sync", name)
+
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         self._begin("read", name)
         found = self.objects.get(name)

@@ -29,6 +29,9 @@ class Bucket:
         self.objects.setdefault(name, (bytes(data), self._clock()))
         self._wait()
 
+    def sync(self, name: str) -> None:
+        self._wait()
+
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         self._wait()
         found = self.objects.get(name)

@@ -417,8 +417,8 @@ def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_held(log: Lo
         following.confirm(3)
 
         def fail(operation: str, name: str) -> Error | None:
-            puts.extend([name] * (operation == "put"))
-            return Unreachable("cold storage", "its folder does not sync") if operation == "put" else None
+            puts.extend([name] * (operation in ("put", "sync")))
+            return Unreachable("cold storage", "its folder does not sync") if operation == "sync" else None
 
         world.store.fail = fail
         await asyncio.sleep(100)
@@ -451,7 +451,7 @@ def test_a_large_entry_is_gone_on_with_where_an_attempt_failed(
         world.confirm(len(log.entries))
         await world.uploader.flush(log.end, 1000)
         await world.stop()
-        assert len(puts) == len(set(puts)) + 2, "the one that failed, and the newest, made durable again"
+        assert len(puts) == len(set(puts)) + 1, "only the one that failed is sent again"
 
     run(work)
 

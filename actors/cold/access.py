@@ -1,0 +1,99 @@
+"""One service's access to a database's archive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor
+from functools import partial
+from typing import Final, TypeVar
+
+from raylite.actors import machine
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.connections import MARKER_SECONDS, connect
+from raylite.actors.cold.fenced_store import FencedStore, StoreFencedError
+from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
+from raylite.policies.system import Settings
+
+T = TypeVar("T")
+_MAX_JOBS: Final = 4096
+"""Jobs of one kind that a database may have waiting. Only time travel has more than a few."""
+
+
+class Access:
+    """Opens a database's archive until `fence` is called."""
+
+    def __init__(self, settings: Settings, database_id: str) -> None:
+        self.database_id, self._settings = database_id, settings
+        self.is_fenced = False
+
+    def archive(self, marker_age_seconds: float = MARKER_SECONDS) -> Archive:
+        """Return an archive for one thread at a time. Its first request checks the store's marker."""
+        address = self._settings.cold
+        connected = partial(connect, address, self._settings.system_id, marker_age_seconds)
+        return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
+
+    def fence(self) -> None:
+        """Start no more jobs, and make running jobs fail at their next request."""
+        self.is_fenced = True
+
+    def check(self) -> None:
+        """Raise `Unreachable` after `fence`."""
+        if self.is_fenced:
+            raise _stopped()
+
+
+class Worker:
+    """Runs one kind of blocking work for one database. It implements the uploader's `Ground`."""
+
+    def __init__(self, access: Access, lane: Executor) -> None:
+        self._access, self._lane = access, lane
+        self._jobs = 0
+
+    def now(self) -> float:
+        """See `Ground.now`."""
+        return machine.boottime()
+
+    def jitter(self) -> float:
+        """See `Ground.jitter`."""
+        return machine.here.random()
+
+    def nonce(self) -> str:
+        """See `Ground.nonce`."""
+        return machine.token_hex(8)
+
+    async def work(self, job: Callable[[], T]) -> T:
+        """Run `job` in a thread. Raise `Unreachable` if the access is fenced before the job's last request.
+
+        A store can hang, so a cancelled caller does not wait for the thread. The job must therefore borrow no
+        descriptor or connection. In the primary's directory it may use only a scratch folder with a random name.
+        """
+
+        def checked() -> T:
+            self._access.check()
+            try:
+                return job()
+            except StoreFencedError:
+                raise _stopped() from None
+
+        self._access.check()
+        if self._jobs >= _MAX_JOBS:
+            raise Overloaded(f"{_MAX_JOBS:,} requests to cold storage are already waiting", _MAX_JOBS)
+        self._jobs += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._lane, checked)
+        finally:
+            self._jobs -= 1
+
+
+def as_problem(error: Error) -> str:
+    """Describe an error for `raylite status`. The advice is kept only where an operator can act on it."""
+    if isinstance(error, StorageFull):
+        return f"{error.summary}. Free space on that disk"
+    if isinstance(error, Invalid) and error.advice:
+        return f"{error.summary}. {error.advice.removesuffix('.')}"
+    return error.summary
+
+
+def _stopped() -> Unreachable:
+    return Unreachable("cannot use cold storage", "the primary stopped before it could send the request")

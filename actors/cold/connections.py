@@ -1,0 +1,49 @@
+"""The process's connections to cold storage, each with a recent check of the store's marker."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from typing import Final
+
+from raylite.actors.cold import marker
+from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.object_store import ObjectStore
+from raylite.actors.cold.store import Store
+from raylite.actors.machine import boottime
+from raylite.policies.errors import Error
+
+MARKER_SECONDS: Final = 5.0
+"""A check of the marker is trusted for this long, so databases that start together share one."""
+_MAX_STORES: Final = 16
+"""A process normally uses one store."""
+
+_lock: Final = threading.Lock()
+_checked: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
+
+
+def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECONDS) -> Store:
+    """Return the shared store, whose marker named this system within `max_age_seconds`. Blocks.
+
+    Raises what `marker.upgrade` raises. A failure is never cached.
+    """
+    key, now = (address, system_id), boottime()
+    store, checked_at = _checked.get(key, (None, 0.0))
+    if store is not None:
+        if now - checked_at < max_age_seconds:
+            return store
+        with contextlib.suppress(Error):
+            return _check(key, store, now)
+        with _lock:  # a folder may have been replaced, which the old store refuses for good
+            _checked.pop(key, None)
+    return _check(key, open_store(address), now)
+
+
+def _check(key: tuple[str, str], store: Store, now: float) -> Store:
+    marker.upgrade(store, key[1])
+    if isinstance(store, ObjectStore):  # simulated processes share this module, but must not share a check
+        with _lock:
+            _checked[key] = store, now
+            if len(_checked) > _MAX_STORES:
+                del _checked[next(iter(_checked))]
+    return store

@@ -1,0 +1,68 @@
+"""The threads for cold storage, which all databases of a process share.
+
+Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through a `Lane`, so
+that it cannot take all of the threads. The simulator ignores executors, so no state passes between its processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from raylite.actors import machine
+from raylite.actors.executor import DaemonExecutor
+from raylite.actors.lane import Lane
+
+_UPLOADS: Final = DaemonExecutor(16, "cold-upload")
+_RESTORES: Final = DaemonExecutor(8, "cold-restore")
+_READS: Final = DaemonExecutor(8, "cold-read")
+_QUERIES: Final = DaemonExecutor(16, "cold-query")
+_MAINTENANCE: Final = DaemonExecutor(4, "cold-maintenance")
+_DRILLS: Final = DaemonExecutor(2, "cold-drill")
+_TURN_SECONDS: Final = 3600.0
+"""A drill that takes longer continues, but no longer delays the drills of other databases."""
+
+
+def uploads() -> Lane:
+    """Return a lane for one database's uploads."""
+    return Lane(_UPLOADS)
+
+
+def restores() -> Lane:
+    """Return a lane for the downloads of one starting copy."""
+    return Lane(_RESTORES)
+
+
+def reads() -> Lane:
+    """Return a lane for one database's time travel and forks."""
+    return Lane(_READS, 2)
+
+
+def queries() -> Lane:
+    """Return a lane for one database's historical queries and verifications, which can take long."""
+    return Lane(_QUERIES, 8)
+
+
+def maintenance() -> Lane:
+    """Return a lane for one database's snapshots and sweeps."""
+    return Lane(_MAINTENANCE)
+
+
+@contextlib.asynccontextmanager
+async def drill_turn() -> AsyncGenerator[None]:
+    """Wait until this process may run another drill. A parked thread holds the turn, for any event loop."""
+    loop, granted, over = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
+
+    def hold() -> None:
+        loop.call_soon_threadsafe(granted.set)
+        over.wait(_TURN_SECONDS)
+
+    holding = loop.run_in_executor(_DRILLS, hold)
+    try:
+        await granted.wait()
+        yield
+    finally:
+        holding.cancel()
+        over.set()

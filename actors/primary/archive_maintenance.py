@@ -1,0 +1,187 @@
+"""Checks a database's archive, takes snapshots and deletes expired history."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import shutil
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raylite.actors import machine, threads
+from raylite.actors.cold import pools
+from raylite.actors.cold.access import Access, Worker, as_problem
+from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.names import SnapshotName, is_manifest
+from raylite.actors.cold.restore import restore
+from raylite.actors.cold.retention import Retention
+from raylite.actors.cold.schedule import start_delay
+from raylite.actors.cold.snapshot import FilePages, Run
+from raylite.actors.cold.uploader import Uploader
+from raylite.actors.machine import boottime, wall
+from raylite.actors.storage.directory import scratch_folder
+from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Corrupt, Error, StorageFull
+
+_SWEPT: Final = "swept"
+"""The file in the primary's directory that holds the time of the last sweep, in seconds since 1970."""
+_OVERDUE_SWEEPS: Final = 24
+"""A primary sweeps at its start only if this many sweeps were missed. History expires in steps of a day."""
+
+
+class Maintenance:
+    """The background work on one database's archive. While nothing is uploaded, it waits only for the next sweep.
+
+    Attributes:
+        problem: What is wrong with the archive, or "".
+    """
+
+    def __init__(self, access: Access, uploader: Uploader, directory: Path, retention_seconds: float) -> None:
+        self.problem = ""
+        self._access, self._uploader, self._directory = access, uploader, directory
+        self._retention_seconds = retention_seconds
+        self._worker = Worker(access, pools.maintenance())
+        self._changed = asyncio.Event()
+        self._sweep_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.5 + 0.5 * machine.here.random())
+        self._check_at, self._checked_at = math.inf, -math.inf
+        self._swept = _read_time(directory / _SWEPT)
+        self._is_swept_saved = True
+        self._damaged: tuple[str, ...] = ()
+        self._lost = ""
+        self._unreadable: Error | None = None
+        self._restore_at = 0.0
+        self._verified: SnapshotName | None = None
+        self._sweep_if_overdue()
+
+    def inspected(self, held: Held | None) -> None:
+        """Use what the uploader has found in the archive, which saves a check at each start."""
+        if held is not None and (held.problems or held.wants_snapshot()):
+            self._check_by(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
+        if self._swept is None:  # a new directory: assume no sweep since the newest snapshot
+            first_us = held.chain.steps[0].segment.last_us if held and held.chain.steps else None
+            self._swept = wall() if first_us is None else min(wall(), first_us / 1e6)
+            self._is_swept_saved = False
+            self._sweep_if_overdue()
+            self._changed.set()
+
+    def extended(self) -> None:
+        """Check the archive after a while, because it has grown since it was last inspected."""
+        self._check_by(boottime() + limits.COLD_KEEP_SECONDS)
+
+    def repaired(self) -> None:
+        """Note that a snapshot of the live database has replaced an unreadable history."""
+        self._unreadable = None
+
+    async def run(self, on_sweep: Callable[[], None]) -> None:
+        """Do the work as it becomes due, until cancelled."""
+        backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
+        while True:
+            await self._until_due()
+            self._check_at, self._checked_at = math.inf, boottime()
+            sweeps, lost_before, self._lost = boottime() >= self._sweep_at, self._lost, ""
+            try:
+                is_own = await self._maintain(sweeps=sweeps)
+            except Error as error:
+                self.problem = as_problem(error)
+                await asyncio.sleep(backoff.delay(failures, machine.here.random()))
+                failures += 1
+                self._check_by(boottime())
+                continue
+            failures = 0
+            if sweeps:
+                self._sweep_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.9 + 0.2 * machine.here.random())
+                on_sweep()
+            if self._lost or not is_own:
+                self.extended()
+            if self._lost and self._lost == lost_before:  # at first the uploader may be about to repair it
+                self._uploader.gap.set()
+
+    def _check_by(self, at: float) -> None:
+        if at < self._check_at:
+            self._check_at = at
+            self._changed.set()
+
+    def _sweep_if_overdue(self) -> None:
+        period = _OVERDUE_SWEEPS * limits.COLD_SWEEP_SECONDS
+        overdue = -1.0 if self._swept is None else abs(wall() - self._swept) - period
+        if overdue >= 0:
+            self._sweep_at = min(self._sweep_at, boottime() + start_delay(overdue, period))
+
+    async def _until_due(self) -> None:
+        while True:
+            self._changed.clear()
+            if not self._is_swept_saved:
+                self._is_swept_saved = True
+                await threads.run(_write_time, self._directory / _SWEPT, self._swept)
+            seconds = min(self._check_at, self._sweep_at) - boottime()
+            if seconds <= 0:
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(seconds, 1e-6)):
+                    await self._changed.wait()
+
+    async def _maintain(self, *, sweeps: bool) -> bool:
+        """Check the archive and do what is due. Return False if it ends in another history."""
+        archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
+        held = await self._worker.work(archive.held)
+        if not await self._uploader.may_change(held):
+            self.problem = ""  # the uploader reports it
+            return False
+        problem = await self._worker.work(partial(self._snapshot_if_due, archive, held))
+        if sweeps:
+            retention = Retention(archive, wall, self._retention_seconds, self._verified)
+            swept = await self._worker.work(retention.sweep)
+            self._swept, self._is_swept_saved, self._verified = wall(), False, retention.checked
+            # A manifest cannot be written again.
+            self._damaged = tuple(name for name in swept.damaged if not is_manifest(name))
+            problem = problem or swept.problem
+        self.problem = problem
+        return True
+
+    def _snapshot_if_due(self, archive: Archive, held: Held | None) -> str:
+        """Make a snapshot from the archive itself, so that the writer is not involved. Return any problem."""
+        if held is None:
+            had = self._uploader.core.held is not None
+            self._lost = "the database's snapshots are missing from cold storage" if had else ""
+            return self._lost
+        if held.gap:
+            self._lost = held.gap
+        elif self._damaged or held.wants_snapshot():
+            if self._unreadable is not None and boottime() < self._restore_at:
+                self._lost = self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
+                return as_problem(self._unreadable)
+            self._snapshot(archive, held)
+        return "; ".join(held.problems)
+
+    def _snapshot(self, archive: Archive, held: Held) -> None:
+        folder = scratch_folder(self._directory)
+        try:
+            with full_as_error(folder):
+                folder.mkdir()
+            state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
+            with FilePages(folder / "database", state) as pages:
+                archive.snapshot(pages, Run(self._worker.nonce(), self._worker.now), self._damaged)
+            self._damaged, self._unreadable = (), None
+        except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
+            self._unreadable, self._restore_at = error, boottime() + limits.COLD_SWEEP_SECONDS
+            raise
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _read_time(path: Path) -> float | None:
+    try:
+        seconds = float(path.read_bytes())
+    except (OSError, ValueError):
+        return None
+    return seconds if math.isfinite(seconds) else None
+
+
+def _write_time(path: Path, seconds: float | None) -> None:
+    with contextlib.suppress(OSError):  # without the file, the archive's age decides
+        path.write_text(repr(seconds))

@@ -1,0 +1,88 @@
+"""The threads and connections that the databases of a process share."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from raylite.actors.cold import connections, marker, pools
+from raylite.actors.cold.access import Access, Worker
+from raylite.actors.cold.folder import open_store
+from raylite.actors.executor import DaemonExecutor
+from raylite.actors.lane import Lane
+from raylite.policies.errors import ForeignDirectory, Unreachable
+
+
+def test_idle_thread_exits_and_is_replaced_on_demand():
+    pool = DaemonExecutor(1, "test", idle_seconds=0.001)
+    thread = pool.submit(threading.current_thread).result(30)
+    thread.join(30)
+    assert not thread.is_alive()
+    assert pool.submit(int, "1").result(30) == 1
+
+
+def test_hanging_lane_occupies_one_thread():
+    pool, release = DaemonExecutor(2, "test"), threading.Event()
+    hanging = Lane(pool)
+    futures = [hanging.submit(release.wait, 60) for _ in range(4)]
+    assert Lane(pool).submit(int, "1").result(30) == 1
+    release.set()
+    assert all(future.result(30) for future in futures)
+
+
+def test_lanes_take_turns():
+    pool, release, order = DaemonExecutor(1, "test"), threading.Event(), []
+    pool.submit(release.wait, 30)
+    lanes = {"a": Lane(pool), "b": Lane(pool)}
+    futures = [lanes[name].submit(order.append, name) for name in "aaabb"]
+    release.set()
+    for future in futures:
+        future.result(30)
+    assert "".join(order) == "ababa"
+
+
+def test_at_most_two_drills_run_at_once():
+    running, most = [], []
+
+    async def drill():
+        async with pools.drill_turn():
+            running.append(None)
+            most.append(len(running))
+            await asyncio.sleep(0.005)
+            running.pop()
+
+    async def main():
+        await asyncio.wait_for(asyncio.gather(*(drill() for _ in range(8))), 30)
+
+    asyncio.run(main())
+    assert max(most) <= 2
+
+
+def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
+    address, now = str(tmp_path), [100.0]
+    monkeypatch.setattr(connections, "boottime", lambda: now[0])
+    marker.claim(open_store(address), marker.Marker("old"))
+    store = connections.connect(address, "old")
+    marker.succeed(open_store(address), marker.Marker("new"), "old")
+    assert connections.connect(address, "old") is store
+    now[0] += connections.MARKER_SECONDS
+    with pytest.raises(ForeignDirectory):
+        connections.connect(address, "old")
+
+
+def test_running_job_sends_no_request_after_the_fence(tmp_path):
+    marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
+    access = Access(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
+
+    def job():
+        store = access.archive().store
+        store.put("objects/before", b"")
+        access.fence()
+        store.put("objects/after", b"")
+
+    with pytest.raises(Unreachable, match="the primary stopped"):
+        asyncio.run(Worker(access, pools.maintenance()).work(job))
+    assert [path.name for path in (tmp_path / "objects").iterdir()] == ["before"]
