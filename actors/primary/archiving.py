@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -38,6 +39,9 @@ from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
 __all__ = ["Archiving", "ConfirmedLog", "as_problem"]
+
+_TRIM_BACKOFF: Final = 4
+"""Growth of the interval between repeats of a trim. The repeats end after 21 minutes, and restart with each sweep."""
 
 
 class Archiving:
@@ -74,6 +78,7 @@ class Archiving:
         self._counted_bytes = 0
         self._count_timer: asyncio.TimerHandle | None = None
         self._trim_timer: asyncio.TimerHandle | None = None
+        self._is_trim_due = False
         self._count()
         if defer:
             self._uploader.core.defer(boottime() + limits.COLD_SEGMENT_SECONDS)
@@ -134,21 +139,27 @@ class Archiving:
         self._trim_later()
 
     def _trim_later(self) -> None:
-        """Trim after a delay, so that a copy that is starting from the archive still finds the rest of the log.
-
-        Each sweep repeats the trim for followers that missed it.
-        """
+        """Trim after a delay, so that a copy that is starting from the archive still finds the rest of the log."""
         held = self._uploader.core.held
-        if held is not None and self._trim_timer is None and not self._access.is_fenced:
-            loop = asyncio.get_running_loop()
-            self._trim_timer = loop.call_later(limits.COLD_TRIM_SECONDS, self._trim, held)
+        if held is not None and not self._is_trim_due:
+            self._is_trim_due = True
+            self._schedule_trim(held, limits.COLD_TRIM_SECONDS)
 
-    def _trim(self, held: Bookmark) -> None:
-        self._trim_timer = None
+    def _schedule_trim(self, held: Bookmark, seconds: float) -> None:
+        if self._trim_timer is not None:
+            self._trim_timer.cancel()
+        if not self._access.is_fenced:
+            self._trim_timer = asyncio.get_running_loop().call_later(seconds, self._trim, held, seconds)
+
+    def _trim(self, held: Bookmark, waited_seconds: float) -> None:
+        """Followers do not acknowledge a trim and can miss it, so it is repeated at growing intervals."""
+        self._is_trim_due = False
         if self._uploader.core.covers(held):  # otherwise the archive has turned out to be damaged
             self._source.trim(held)
         if self._uploader.core.held != held:
             self._trim_later()
+        elif waited_seconds * _TRIM_BACKOFF < limits.COLD_SWEEP_SECONDS:
+            self._schedule_trim(held, waited_seconds * _TRIM_BACKOFF)
 
     # Repairs
 

@@ -219,6 +219,8 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
         await archiving.flush(Bookmark.parse(first.bookmark))
         assert primary.relay is not None
         assert primary.relay.core.leader is not None
+        away = system.cold.rename(tmp_path / "away")
+        await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         primary.relay.core.leader.window.added += COLD_WAITING_BYTES + 1
         archiving.confirmed()
 
@@ -229,6 +231,7 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
         with pytest.raises(Overloaded, match="cold storage"):
             await system.query("primary:shop", "INSERT INTO t VALUES (2)")
         answer = await system.query("primary:shop", "SELECT n FROM t")
+        away.rename(system.cold)
         await archiving.flush(Bookmark.parse(answer.bookmark))
         await until(lambda: is_written(system))
 

@@ -1,0 +1,68 @@
+"""The cold-storage requests of a database that is idle, or only woken briefly."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.simulation.system.helpers import core_of, insert, rows, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.cold.retention import Retention
+from raylite.policies import limits
+from raylite.policies.system import primary_name
+
+PRIMARY = primary_name("shop")
+
+
+def record_requests(system):
+    """Return a list that receives each request for the objects of "shop"."""
+    requests, database_id = [], core_of(system).database
+    for operation in ("put", "read", "list", "delete"):
+        send = getattr(system.bucket, operation)
+
+        def recorded(name, *rest, operation=operation, send=send):
+            if database_id in name:
+                requests.append(operation)
+            return send(name, *rest)
+
+        setattr(system.bucket, operation, recorded)
+    return requests
+
+
+def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
+    async def use(system, driver):
+        limits.DRILL_SECONDS, limits.COLD_KEEP_SECONDS = 1e9, 1.0
+        database = await prepared(driver, "shop")
+        await insert(database, 1)
+        await database.span()
+        await asyncio.sleep(3)
+        assert system.actors[PRIMARY].service.archiving._count_timer is None
+        requests = record_requests(system)
+        await asyncio.sleep(12)
+        assert requests == []
+
+        system.kill(PRIMARY)
+        assert await rows(database) == [1]
+        await asyncio.sleep(12)
+        assert requests.count("put") == 1
+        assert len(requests) <= 12
+
+    used(use)
+
+
+def test_overdue_sweep_runs_once_after_a_restart():
+    async def use(system, driver):
+        limits.DRILL_SECONDS = 1e9
+        database = await prepared(driver, "shop")
+        await database.span()
+        database_id, sweep, swept = core_of(system).database, Retention.sweep, []
+        Retention.sweep = lambda self: swept.append(self._archive.database_id) or sweep(self)
+        for node in system.nodes.values():
+            node.wall_us = 3 * 86_400 * 10**6
+        for _ in range(2):
+            system.kill(PRIMARY)
+            await rows(database)
+            await asyncio.sleep(3)
+            assert swept.count(database_id) == 1
+
+    used(use)
