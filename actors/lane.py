@@ -47,6 +47,6 @@ class Lane(Executor):
         finally:
             with self._lock:
                 if self._waiting:
-                    self._pool.submit(self._run, *self._waiting.popleft())
+                    self._pool.submit(partial(self._run, *self._waiting.popleft()))
                 else:
                     self._running -= 1

@@ -139,3 +139,19 @@ def test_a_note_that_cannot_be_read_is_none(tmp_path: Path) -> None:
     for text in ("", "{}", "null", '{"at": "x"}'):
         (tmp_path / "drill").write_text(text)
         assert Drill(never, tmp_path / "drill", lambda: 1000.0).age_seconds is None
+
+
+@pytest.mark.parametrize(("days", "least", "most"), [(1.2, 10, 31), (3, 0.1, 1)])
+def test_overdue_drill_is_spread_out_until_it_is_far_behind(tmp_path, monkeypatch, days, least, most):
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+        raise asyncio.CancelledError
+
+    (tmp_path / "drill").write_text('{"at": 0, "found": null}')
+    monkeypatch.setattr(machine.here, "random", lambda: 0.9)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(Drill(None, tmp_path / "drill", lambda: days * 86_400).run())
+    assert least <= pauses[0] <= most

@@ -45,7 +45,7 @@ def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
         assert await rows(database) == [1]
         await asyncio.sleep(12)
         assert requests.count("put") == 1
-        assert len(requests) <= 12
+        assert len(requests) <= 13  # an inspection, an upload and a later check, but no sweep
 
     used(use)
 

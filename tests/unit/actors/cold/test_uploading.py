@@ -632,3 +632,18 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
     writer = EntryWriter(1, START, 0, lambda: next(clock))
     pieces = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
     assert until_set_back(pieces, held * 1_000_000) == pieces[:first]
+
+
+def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log) -> None:
+    async def work() -> None:
+        world, requests = World(log), list[str]()
+        world.store.fail = lambda operation, _name: requests.append(operation)
+        world.uploader.core.defer(virtual_loop.now() + 10)
+        world.confirm(3)
+        await asyncio.sleep(5)
+        assert not requests
+        await world.uploader.flush(log.place(3), 1)
+        assert requests.count("list") == 2
+        await world.stop()
+
+    run(work)

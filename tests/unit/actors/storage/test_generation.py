@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import resource
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import combinations
 from pathlib import Path
@@ -338,3 +340,23 @@ def test_no_flipped_bit_of_a_record_is_believed(directory: Directory, primary: P
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(Corrupt):
             Record.decode(bytes(damaged))
+
+
+def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        owner = Directory.claim(tmp_path / "a", 0)
+        owner.spool.mkdir()
+        cancelled, waiting = (asyncio.create_task(Directory.acquire(owner.path, 30)) for _ in range(2))
+        await asyncio.sleep(0)
+        await asyncio.to_thread(int)
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
+        assert not waiting.done()
+        owner.release()
+        successor = await waiting
+        assert successor.id == owner.id
+        assert not successor.spool.exists()
+        successor.release()
+
+    asyncio.run(main())
