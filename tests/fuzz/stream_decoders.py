@@ -1,4 +1,4 @@
-"""Decoders of what a connection brings: frames, payloads of every kind, and the hello."""
+"""Decoders of what a connection brings: frames, payloads of every kind, the hello, and a trunk's payloads."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
 from raylite.actors.core.log_index import Base
 from raylite.actors.core.messages import RelayMessage
+from raylite.actors.stream import trunk_codec
 from raylite.actors.stream.codec import (
     REQUEST,
     Frame,
@@ -120,10 +121,28 @@ def _proof(data: bytes) -> bytes:
     return _PROOF
 
 
+def _open(data: bytes) -> bytes:
+    return trunk_codec.encode_open(trunk_codec.decode_open(data))
+
+
+def _credit(data: bytes) -> bytes:
+    return trunk_codec.encode_credit(trunk_codec.decode_credit(data))
+
+
+def _reason(data: bytes) -> None:
+    assert len(trunk_codec.encode_reason(trunk_codec.decode_reason(data))) < trunk_codec.CHUNK_BYTES
+
+
+_OPENS = (trunk_codec.Open("follower:1", "primary:shop", "weur"), trunk_codec.Open("", "", ""))
+_TRUNK_HELLO = Dialling(_DIALLER, _ENDPOINT, is_trunk=True).hello()
+
 DECODERS = (
+    Decoder("a channel's opening", tuple(map(trunk_codec.encode_open, _OPENS)), _open, (Violation,)),
+    Decoder("a channel's credit", tuple(map(trunk_codec.encode_credit, (0, 1 << 20))), _credit, (Violation,)),
+    Decoder("a channel's reason", (b"the channel was reset", "caf\u00e9".encode()), _reason, ()),
     Decoder("a payload", _payloads(), _payload, (Violation,)),
     Decoder("frames", (_framed(b"", b"payload", WRITE), _framed(*_payloads()[:3])), _frames, (Violation,)),
-    Decoder("a hello", (_DIALLING.hello(), _framed(b"x")), _hello, (Violation, Refused)),
+    Decoder("a hello", (_DIALLING.hello(), _TRUNK_HELLO, _framed(b"x")), _hello, (Violation, Refused)),
     Decoder(
         "a welcome",
         (_WELCOME, _REFUSED),

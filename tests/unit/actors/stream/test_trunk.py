@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from random import Random
 
 import pytest
 from tests.unit import virtual_loop
@@ -12,7 +13,7 @@ from tests.unit.stream_world import DIALLER, KEY, LARGE, append
 from raylite.actors.stream import channel as channels
 from raylite.actors.stream import trunk as trunks
 from raylite.actors.stream import trunk_codec as wire
-from raylite.actors.stream.codec import HEADER, Frames, Payload, append_frame
+from raylite.actors.stream.codec import HEADER, PING, REQUEST, Frames, Payload, append_frame, append_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import Identity, Peer
@@ -254,6 +255,41 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
         await bad.closed
         assert await good.call(append(1)) == append(1)
         assert not world.crashes
+
+    virtual_loop.run(main())
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
+    random, request = Random(seed), bytearray()
+    append_payload(request, REQUEST, 1, append(1))
+    opening = wire.encode_open(wire.Open("primary:a", "x", "weur"))
+    payloads = (
+        b"",
+        bytes(request),
+        bytes(request[:20]),
+        opening,
+        wire.encode_credit(0),
+        random.randbytes(30),
+    )
+
+    async def main() -> None:
+        world, newest = World(), 1
+        await world.open("primary:a")
+        world.back.is_stalled = True
+        for _ in range(300):
+            kind = random.choice((PING, *range(wire.OPEN, wire.CLOSE + 1), wire.DATA, wire.DATA))
+            if kind == wire.OPEN:
+                newest += 1
+                world.inject(kind, newest, random.choice((opening, opening, *payloads)))
+            else:
+                world.inject(kind, newest - random.randrange(2), random.choice(payloads))
+            await asyncio.sleep(0)
+        assert world.listener.is_open
+        world.inject(random.randrange(wire.CLOSE + 1, 256), 1)
+        await asyncio.sleep(1)
+        assert (world.listener.is_open, world.listener.channels, world.listener._held_bytes) == (False, 0, 0)
+        assert not [*world.parties["primary:a"].connections, *world.crashes]
 
     virtual_loop.run(main())
 
