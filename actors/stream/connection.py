@@ -51,6 +51,7 @@ A raised raylite error becomes the reply; any other ends the connection and goes
 OnReply = Callable[[Payload | Error | None], None]
 """Gets the reply, an error, or None: the request was taken and there is nothing to say."""
 OnCrash = Callable[[BaseException], None]
+Buffer = bytes | bytearray | memoryview
 _TICK_SECONDS = 0.001
 """The resolution of uvloop's timers: a write that is due so soon leaves with those that are due."""
 
@@ -155,7 +156,7 @@ class Outgoing:
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
-    def queue_bytes(self, kind: int, number: int, payload: bytes | bytearray | memoryview) -> None:
+    def queue_bytes(self, kind: int, number: int, payload: Buffer) -> None:
         """Add a frame of a trunk. The trunk must call `flush`."""
         append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:

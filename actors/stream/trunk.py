@@ -16,7 +16,7 @@ from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
 from raylite.actors.stream.channel import Channel
 from raylite.actors.stream.codec import PING, PONG, Frames, Violation
-from raylite.actors.stream.connection import Connection, Cork, Outgoing
+from raylite.actors.stream.connection import Buffer, Connection, Cork, Outgoing
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import Peer
 from raylite.policies import limits
@@ -140,7 +140,7 @@ class Trunk(asyncio.Protocol):
         """Whether the socket takes no more data for now."""
         return self._outgoing.paused
 
-    def send(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
+    def send(self, kind: int, number: int, payload: Buffer = b"") -> None:
         """Queue a frame for the next flush."""
         if self._reason is None:
             self._outgoing.queue_bytes(kind, number, payload)
