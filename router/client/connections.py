@@ -16,7 +16,7 @@ from raylite.actors.stream.connection import Connection, Cork
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.server import connect, report_crash
-from raylite.actors.stream.trunk import NO_SUCH_ACTOR, Trunk
+from raylite.actors.stream.trunk import Trunk
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
@@ -96,15 +96,9 @@ class ConnectionPool:
         return await self._connect(actor, endpoint)
 
     async def _open_channel(self, actor: str, trunk: Trunk) -> Connection:
-        try:
-            connection = await trunk.open(actor, self._party, GuestConnection)
-        except Unreachable as error:
-            locations = self._around.locations
-            if error.reason == NO_SUCH_ACTOR and locations.host_of(actor) == trunk.peer.actor:
-                locations.remember(
-                    actor, ""
-                )  # the next dial looks the actor up, unless a newer route names its host
-            raise
+        # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
+        # would cost one call for each guest of a host that has restarted.
+        connection = await trunk.open(actor, self._party, GuestConnection)
         self._channels.add(actor, connection)
         return connection
 

@@ -299,8 +299,11 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
 
             await leave(world.guest("primary:a"))
             dedicated = Echo("primary:a", world)
-            with pytest.raises(Unreachable):
-                await world.client.acquire("primary:a", 3600)
+            for _ in range(2):
+                with pytest.raises(Unreachable):
+                    await world.client.acquire("primary:a", 3600)
+            assert world.lookups == [HOST]
+            world.locations.remember("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
             assert not world.client._blocking
