@@ -19,7 +19,7 @@ from tests.chaos.wrong_streams import dialling, wrong_connection
 
 from raylite.actors import machine, service
 from raylite.actors.follower import journal
-from raylite.actors.stream import server
+from raylite.actors.stream import server, trunk_pool
 from raylite.actors.stream.hello import Identity
 from raylite.router.client import connections
 
@@ -44,7 +44,7 @@ def install() -> None:
 
     _put(service, Identity=named, connect=dialling(world))
     _put(machine, here=WrongClocks(world))
-    _put(server, Connection=wrong_connection(world))
+    _cut_sockets(world)
     _put(journal, RealFiles=wrong_files(world))
 
 
@@ -52,9 +52,15 @@ def install_in_driver(folder: Path, undo: ExitStack) -> None:
     """In the process of the clients: streams only; `undo` gives it back what it had."""
     world = World(folder, DRIVER)
     undo.callback(_put, connections, connect=server.connect)
-    undo.callback(_put, server, Connection=server.Connection)
+    undo.callback(_put, trunk_pool, connect_trunk=server.connect_trunk)
+    undo.callback(_put, server, Connection=server.Connection, Trunk=server.Trunk)
     _put(connections, connect=dialling(world))
-    _put(server, Connection=wrong_connection(world))
+    _cut_sockets(world)
+
+
+def _cut_sockets(world: World) -> None:
+    _put(trunk_pool, connect_trunk=dialling(world, server.connect_trunk))
+    _put(server, Connection=wrong_connection(world), Trunk=wrong_connection(world, server.Trunk))
 
 
 def _put(module: ModuleType, **ports: object) -> None:

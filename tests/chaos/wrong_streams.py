@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.chaos.rules import Cut, World
 
-from raylite.actors.stream.connection import Connection, Handler
+from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.hello import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies import limits
@@ -20,10 +20,10 @@ from raylite.policies.errors import Unreachable
 Dial = Callable[..., Awaitable[Connection]]
 
 
-def wrong_connection(world: World) -> type[Connection]:
-    """The class to have in the place of `Connection`."""
+def wrong_connection(world: World, kind: type = Connection) -> type:
+    """The class to have in the place of `Connection`, or of `Trunk`."""
 
-    class Here(Connection):
+    class Here(kind):
         """What arrives while a cut lasts is taken after it, in order, as TCP would have it; so is the end."""
 
         _held: deque[bytes]
@@ -70,20 +70,17 @@ def wrong_connection(world: World) -> type[Connection]:
     return Here
 
 
-def dialling(world: World) -> Dial:
+def dialling(world: World, connect: Dial = connect) -> Dial:
     """The function to have in the place of `connect`: through a cut nobody gets a hello."""
 
-    async def dial(
-        identity: Identity, endpoint: Endpoint, handler: Handler,
-        *, seconds: float = limits.CONNECT_SECONDS, **others: Any,
-    ) -> Connection:  # fmt: skip
-        until = time.monotonic() + seconds
-        while (cut := _between(world, endpoint.actor)) is not None:
+    async def dial(identity: Identity, endpoint: Endpoint, *arguments: Any, **others: Any) -> Connection:
+        until = time.monotonic() + others.get("seconds", limits.CONNECT_SECONDS)
+        while (cut := _between(world, endpoint.host_actor or endpoint.actor)) is not None:
             if cut.breaks or cut.until > until:
                 await asyncio.sleep(0 if cut.breaks else until - time.monotonic())
                 raise Unreachable(str(endpoint), "a campaign cut it")
             await asyncio.sleep(cut.until - time.monotonic())
-        return await connect(identity, endpoint, handler, seconds=seconds, **others)
+        return await connect(identity, endpoint, *arguments, **others)
 
     return dial
 
