@@ -50,10 +50,9 @@ class Pages:
         tolerance = ui.label().classes("text-sm")
         chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-56")
         ui.label(UNCOUNTED_READS).classes("text-xs")
-        search = ui.input("Find a database").props("clearable dense debounce=300").classes("w-64")
-        grid = ui.aggrid(grid_of(LOADS, [])).classes("w-full h-96")
+        self._list()
 
-        async def show() -> None:
+        def show() -> None:
             show_problems(problems, watched.problems)
             figures.clear()
             with figures:
@@ -65,13 +64,37 @@ class Pages:
             if watched.status.actors:  # there are none until the first status arrives
                 tolerance.set_text(fault_tolerance(watched.status.tolerated_nodes))
             draw(chart, lines("Queries per second, by region", watched.series("", lambda one: one.queries)))
-            part = search.value or ""
-            rows = await watched.busiest(part)
-            if part == (search.value or ""):  # otherwise a newer search is running
-                grid.options["rowData"] = [_shown(load, place) for load, place in rows]
-                grid.update()
 
-        search.on_value_change(show)
+        ui.timer(_EVERY, show)
+
+    def _list(self) -> None:
+        """The searchable list of databases, one page at a time."""
+        search = ui.input("Find a database").props("clearable dense debounce=300").classes("w-64")
+        grid = ui.aggrid(grid_of(LOADS, [])).classes("w-full h-96")
+        with ui.row():
+            previous, following = ui.button("Previous").props("flat"), ui.button("Next").props("flat")
+        starts, next_after = [""], ""  # the name after which each page up to the shown one starts
+
+        async def show() -> None:
+            nonlocal next_after
+            wanted = search.value or "", starts[-1]
+            listing = await self._watched.listing(*wanted)
+            if wanted != (search.value or "", starts[-1]):  # a newer request is running
+                return
+            next_after = listing.next_after
+            previous.set_enabled(len(starts) > 1)
+            following.set_enabled(bool(next_after))
+            grid.options["rowData"] = [_shown(load, place) for load, place in listing.rows]
+            grid.update()
+
+        async def go_to(pages: list[str]) -> None:
+            nonlocal next_after
+            starts[:], next_after = pages or [""], ""
+            await show()
+
+        search.on_value_change(lambda: go_to([]))
+        previous.on_click(lambda: go_to(starts[:-1]))
+        following.on_click(lambda: go_to([*starts, next_after]) if next_after else None)
         grid.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['data']['database']}"))
         ui.timer(_EVERY, show)
 

@@ -23,7 +23,7 @@ from raylite.router.cli.wording import not_responding, runs_in
 KEPT: Final = 300
 """Looks at the system that are remembered."""
 SHOWN: Final = 200
-"""Databases that a page lists at once; a search finds the others."""
+"""Databases that a page lists at once; a search or the next page finds the others."""
 _FOLLOWED: Final = 32
 """Databases whose pages were open last. They are sampled even if they are not among a host's busiest."""
 
@@ -35,6 +35,18 @@ class Look(msgspec.Struct, frozen=True):
     rates: Sequence[Rate]
 
 
+class Listing(msgspec.Struct, frozen=True):
+    """One page of the list of databases.
+
+    Attributes:
+        rows: The load of each database, and where it runs.
+        next_after: The name after which the next page starts, or "" on the last page.
+    """
+
+    rows: list[tuple[Load, str]]
+    next_after: str
+
+
 class Watched:
     """Asks for all of it every few seconds. status: as it was last; problem: why that was not now, or "";
     looks: the last minutes."""
@@ -42,7 +54,7 @@ class Watched:
     def __init__(
         self,
         ask: Callable[[Sequence[str]], SystemStatus],
-        page: Callable[[str, int], DatabasePage],
+        page: Callable[[str, int, str], DatabasePage],
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
@@ -79,19 +91,22 @@ class Watched:
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
 
-    async def busiest(self, part: str = "") -> list[tuple[Load, str]]:
-        """Return up to `SHOWN` databases whose names contain `part`, busiest first, and where each runs."""
+    async def listing(self, part: str = "", after: str = "") -> Listing:
+        """Return a page of the databases whose names contain `part`. The first page starts with the busiest ones."""
         entries: Sequence[DatabaseEntry] = ()
         with suppress(Error):  # `look` reports that the registry does not respond
-            entries = (await asyncio.to_thread(self._page, containing(part), SHOWN)).entries
+            entries = (await asyncio.to_thread(self._page, containing(part), SHOWN + 1, after)).entries
+        entries, has_more = entries[:SHOWN], len(entries) > SHOWN
         sampled = [one for one in (self.looks[-1].rates if self.looks else ()) if one.role != "host"]
         places = {
             one.database: runs_in(one.host, asleep=False) for one in sampled if one.role == "primary"
         } | {one.name: runs_in(one.route.primary.host, asleep=one.asleep) for one in entries}
-        found = {one.database: one for one in loads(sampled) if part in one.database}
+        measured = {one.database: one for one in loads(sampled) if part in one.database}
+        found = {} if after else dict([*measured.items()][:SHOWN])
         for one in entries:
-            found.setdefault(one.name, Load(one.name)).region = one.region
-        return [(one, places.get(one.database, "")) for one in [*found.values()][:SHOWN]]
+            found.setdefault(one.name, measured.get(one.name) or Load(one.name)).region = one.region
+        rows = [(one, places.get(one.database, "")) for one in found.values()]
+        return Listing(rows, entries[-1].name if has_more else "")
 
     def copies(self, database: str) -> list[ActorStatus]:
         """Return the last status of a database's primary and replicas, and include them in the next samples."""

@@ -43,8 +43,11 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
             return answer
         raise answer
 
-    def page(pattern: str, limit: int) -> DatabasePage:
-        found = [one for one in known if matches(one.name, pattern)]
+    def page(pattern: str, limit: int, after: str) -> DatabasePage:
+        found = sorted(
+            (one for one in known if matches(one.name, pattern) and one.name > after),
+            key=lambda one: one.name,
+        )
         return DatabasePage(tuple(found[:limit]), len(found))
 
     async def body() -> None:
@@ -55,12 +58,17 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         assert "failing over" in watched.problems[0]
         await watched.look()
         assert watched.problems == ["primary:shop: it is full"]
-        busiest = [load for load, _ in await watched.busiest()]
-        assert (busiest[0].database, len(busiest)) == ("shop", SHOWN)
+        first = await watched.listing()
+        busiest = [load for load, _ in first.rows]
+        assert (busiest[0].database, len(busiest)) == ("shop", SHOWN + 1)
         assert busiest[0].near == pytest.approx(0.75)
-        assert [(one.database, place) for one, place in await watched.busiest("quiet-399")] == [
+        assert [(one.database, place) for one, place in (await watched.listing("quiet-399")).rows] == [
             ("quiet-399", "dedicated")
         ]
+        second = await watched.listing("", first.next_after)
+        last = await watched.listing("", second.next_after)
+        listed = {load.database for one in (first, second, last) for load, _ in one.rows}
+        assert (listed, last.next_after) == ({one.name for one in known}, "")
         lines = watched.series("shop", lambda one: one.queries)
         assert list(lines) == ["enam primary", "weur replica"]
         assert lines["weur replica"][0][1] == pytest.approx(3 * lines["enam primary"][0][1], rel=0.01)
