@@ -24,6 +24,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.actors.cluster import handles
+from raylite.actors.primary.primary import Primary
+from raylite.actors.rpc import remote
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, CopyCheck
@@ -197,7 +199,8 @@ async def _check_copies(actors: Sequence[str]) -> list[CopyCheck]:
     copies: list[CopyCheck] = []
     async with asyncio.timeout(CHECK_SECONDS):
         while True:
-            checks = [handles.call(actor, "check", seconds=CHECK_SECONDS) for actor in actors]
+            # A replica has the same method as a primary.
+            checks = [remote(Primary, handles.call, actor, CHECK_SECONDS).check() for actor in actors]
             found = await asyncio.gather(*checks, return_exceptions=True)
             copies = [one for one in found if isinstance(one, CopyCheck)]
             if len({one.bookmark for one in copies}) == 1:
