@@ -27,7 +27,7 @@ from raylite.router.cli.insights import Insight
 from raylite.router.cli.progress import console
 from raylite.router.cli.results import ResultTable
 from raylite.router.cli.session import Executed, SystemStatus
-from raylite.router.cli.wording import counted, fault_tolerance, not_responding, runs_in
+from raylite.router.cli.wording import counted, fault_tolerance, not_responding, printable, runs_in
 from raylite.router.client.database import DatabaseInfo, info_of, running_actors
 from raylite.router.client.moments import bookmark_in, describe
 
@@ -184,9 +184,9 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
     for one in found:
         text = Text("\n").join(
             [
-                Text(" ".join(one.text.split())[:_SHOWN]),
-                *[Text(f"Query plan: {scan}", "yellow") for scan in one.scans],
-                *([Text(f"Suggested index: {one.index}", "green")] if one.index else []),
+                Text(printable(one.text)[:_SHOWN]),
+                *[Text(f"Query plan: {printable(scan)}", "yellow") for scan in one.scans],
+                *([Text(f"Suggested index: {printable(one.index)}", "green")] if one.index else []),
             ]
         )
         figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
@@ -201,7 +201,7 @@ def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
             "id": f"{one.number:x}" if one.number else "",
             "seconds": round(one.seconds, 1),
             "actor": one.actor,
-            "sql": one.sql if as_json else " ".join(one.sql.split())[:_SHOWN],
+            "sql": one.sql if as_json else printable(one.sql)[:_SHOWN],
         }
         for one in found
     ]
@@ -293,7 +293,7 @@ def actors(
             size = decimal(one.database_bytes) if one.database_bytes else ""
             cells += [home.node if home else "", str(since), size]
         table.add_row(*cells)
-    trouble = [f"{one.actor}: {problem}" for one in statuses for problem in one.problems]
+    trouble = [f"{one.actor}: {printable(problem)}" for one in statuses for problem in one.problems]
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 

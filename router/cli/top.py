@@ -21,7 +21,7 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 from raylite.router.cli.progress import console
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.wording import UNCOUNTED_READS, counted, fault_tolerance, not_responding
+from raylite.router.cli.wording import UNCOUNTED_READS, counted, fault_tolerance, not_responding, printable
 
 _FRAME = 8
 """Lines that are neither a database nor a problem."""
@@ -144,7 +144,7 @@ def shown(
 ) -> RenderableType:
     """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
     trouble = [not_responding(one) for one in system.missing]
-    trouble += [f"{one.actor}: {problem}" for one in system.actors for problem in one.problems]
+    trouble += [f"{one.actor}: {printable(problem)}" for one in system.actors for problem in one.problems]
     lines = [_line(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("database", overflow="ellipsis")  # which gives way to the others

@@ -12,6 +12,12 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
+def printable(text: str) -> str:
+    """Return a client's text on one line, with control characters escaped so that a terminal does not obey them."""
+    line = " ".join(text.split())
+    return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in line)
+
+
 def runs_in(host: str, *, asleep: bool) -> str:
     """Say where a database's primary runs. The host of a dedicated actor is ""."""
     return "hibernating" if asleep else host or "dedicated"

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
-from raylite.policies.status import ActorStatus
+from raylite.policies.status import ActorStatus, UnderWay
 from raylite.router.cli.output import (
     ACTOR_COLUMNS,
     actors,
@@ -104,6 +104,12 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
     assert "[bold]title" in printed.out
     assert printed.out.count(text) == 2
     assert f"StatementError: {text}" in printed.err
+
+
+def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    with kept_from_others():
+        queries([UnderWay(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
+    assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
 
 
 def test_help_names_the_columns_as_the_table_does() -> None:
