@@ -32,12 +32,18 @@ class GatewayDatabases:
 
     async def find(self, name: str) -> Target:
         """See `Databases`."""
-        known = self._runtime.routing.known(name) or await self.lookup(name)
+        known = self._runtime.routing.known(name) or await self._learn(name)
         return Target(self._router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
         """The id of the database of this id, or name; raises `DatabaseNotFound`, or `Unreachable`."""
-        return (self._runtime.routing.known(name) or await self.lookup(name)).database_id
+        return (self._runtime.routing.known(name) or await self._learn(name)).database_id
+
+    async def _learn(self, name: str) -> DatabaseEntry:
+        """Look up a database and keep its route, so that the query that follows needs no second lookup."""
+        entry = await self.lookup(name)
+        self._runtime.routing.remember(entry)
+        return entry
 
     def _router(self, name: str, database_id: str) -> Router:
         """One for each of the databases asked for last: it remembers which texts read, and what was seen."""
