@@ -18,8 +18,18 @@ from typing import Final, NamedTuple
 
 import click
 
+from raylite.actors.sqlite.sql_text import statements, texts
 from raylite.actors.storage.spool import translated
-from raylite.policies.errors import Error, OutcomeUnknown, ParameterError, StatementError
+from raylite.policies.errors import (
+    Cancelled,
+    DatabaseNotFound,
+    Error,
+    Invalid,
+    OutcomeUnknown,
+    ParameterError,
+    StatementError,
+)
+from raylite.policies.sql_tokens import first_word
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.transfer.moving import Watch
 
@@ -38,13 +48,23 @@ _CREATE_TABLE: Final = (
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
+_RECORD_STATEMENTS: Final = 2
+"""The number of statements that `_write_recorded` puts before a migration."""
+_BATCH_BYTES: Final = 64 << 10
+"""The largest migration that is kept in memory and sent as a batch."""
+_BATCH_SECONDS: Final = 5.0
+"""The timeout of that batch. It is short, because a slower migration starts again as an import."""
 
 
 class Migration(NamedTuple):
-    """A SQL file. The database records its name, which is its path relative to the migrations folder."""
+    """A SQL file. The database records its name, which is its path relative to the migrations folder.
+
+    `batch` has the statements of a staged migration that needs no import.
+    """
 
     name: str
     path: Path
+    batch: tuple[str, ...] = ()
 
 
 def create(folder: Path, message: str, now: datetime) -> Path:
@@ -131,29 +151,58 @@ async def apply(database: AsyncDatabase, migration: Migration, progress: Watch |
 
 
 def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
-    """Copy migrations into `folder` for `apply_staged`, so that every database gets the same SQL.
+    """Check migrations and copy them into `folder` for `apply_staged`, so that every database gets the same SQL.
 
     Raises:
-        ParameterError: A file cannot be read, or is not UTF-8 text.
+        ParameterError: A file cannot be read, or is not valid SQL text.
     """
-    staged = [Migration(one.name, folder / f"{index}{SUFFIX}") for index, one in enumerate(found)]
-    for source, copy in zip(found, staged, strict=True):
+    staged = []
+    for index, migration in enumerate(found):
+        copy = folder / f"{index}{SUFFIX}"
         try:
-            text = source.path.read_bytes()
-            text.decode()
+            _write_recorded(migration.name, migration.path.read_bytes(), copy)
+            staged.append(Migration(migration.name, copy, _as_batch(copy)))
         except OSError as error:
-            raise ParameterError(f"cannot read the migration {source.path}: {error.strerror}") from error
-        except UnicodeDecodeError as error:
-            raise ParameterError(
-                f"the migration {source.path} is not valid UTF-8 at byte {error.start}",
-                "Save the file as UTF-8.",
-            ) from error
-        _write_recorded(source.name, text, copy.path)
+            raise ParameterError(f"cannot read the migration {migration.path}: {error.strerror}") from error
+        except Invalid as error:
+            raise ParameterError(f"the migration {migration.path} is invalid: {error.summary}") from error
     return staged
 
 
+def _as_batch(path: Path) -> tuple[str, ...]:
+    """Check a staged file's text. Return its statements if a batch runs them exactly as an import would, or else ().
+
+    An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
+    """
+    is_small = path.stat().st_size <= _BATCH_BYTES
+    with path.open("rb") as file:
+        found = tuple(one for text in texts(file) if is_small for one in statements(text.sql))
+    own = found[_RECORD_STATEMENTS:]
+    return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
+
+
 async def apply_staged(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
-    """Apply a file that records itself in the migrations table. See `apply` for the result and errors."""
+    """Apply a file that records itself in the migrations table. See `apply` for the result and errors.
+
+    A batch takes one round trip, and an import takes four. If the batch fails, the import follows, because it has a
+    longer timeout and reports the line of an error. The table's unique index keeps both from taking effect.
+    """
+    is_in_doubt = False
+    if migration.batch:
+        try:
+            await database.batch(
+                map(database.prepare, migration.batch), timeout=min(_BATCH_SECONDS, database.seconds)
+            )
+        except (Cancelled, DatabaseNotFound):
+            raise
+        except Error as error:
+            is_in_doubt = error.may_have_applied
+        else:
+            return True
+    return await _import(database, migration, progress) or is_in_doubt
+
+
+async def _import(database: AsyncDatabase, migration: Migration, progress: Watch | None) -> bool:
     try:
         await database.import_file(migration.path, progress=progress)
     except (OutcomeUnknown, StatementError) as error:

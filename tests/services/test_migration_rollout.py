@@ -92,7 +92,7 @@ def test_failure_is_named_and_other_databases_continue():
 def test_invalid_request_applies_nothing(folder):
     assert "no database matches the pattern 'Tenant-*'" in refusal("migrations", "apply", "Tenant-*")
     (folder / "3_c.sql").write_bytes(b"SELECT '\xff'")
-    assert "not valid UTF-8" in refusal("migrations", "apply", "tenant-*")
+    assert "3_c.sql is invalid" in refusal("migrations", "apply", "tenant-*")
     assert (
         raylite.connect("tenant-a").prepare("SELECT name FROM sqlite_schema WHERE name = 'log'").raw() == []
     )
@@ -141,6 +141,42 @@ def test_transient_errors_and_unknown_outcomes_are_resolved(monkeypatch):
     before_import(monkeypatch, unreliable)
     assert apply()["applied"] == {name: ["1_a.sql", "2_b.sql"] for name in TENANTS}
     assert logs() == [[1, 2]] * 3
+
+
+def test_schema_change_needs_no_import(folder, monkeypatch):
+    imported = []
+
+    async def record(database, run):
+        imported.append(database.name)
+        return await run()
+
+    before_import(monkeypatch, record)
+    (folder / "1_a.sql").write_text(
+        "CREATE TABLE log (n); -- a; b\nCREATE TRIGGER t AFTER INSERT ON log BEGIN SELECT 1; END; /* open"
+    )
+    (folder / "2_b.sql").write_text("alter table log add m")
+    assert apply()["applied"] == {name: ["1_a.sql", "2_b.sql"] for name in TENANTS}
+    assert apply()["applied"] == {name: [] for name in TENANTS}
+    assert imported == []
+
+    (folder / "3_c.sql").write_text("ALTER TABLE log ADD k;\nALTER TABLE log ADD m;")
+    assert "line 2 of the SQL file: duplicate column" in apply(status=1)["failed"]["tenant-a"]["message"]
+    assert raylite.connect("tenant-a").prepare("SELECT * FROM log").raw(column_names=True) == [["n", "m"]]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_batch_with_unknown_outcome_is_applied_once(folder, monkeypatch, commits):
+    batch = AsyncDatabase.batch
+
+    async def lost(database, statements, **options):
+        if commits:
+            await batch(database, statements, **options)
+        raise OutcomeUnknown(database.name, "the connection broke")
+
+    monkeypatch.setattr(AsyncDatabase, "batch", lost)
+    (folder / "1_a.sql").write_text("CREATE TABLE log (n)")
+    assert apply()["applied"] == {name: ["1_a.sql", "2_b.sql"] for name in TENANTS}
+    assert logs() == [[2]] * 3
 
 
 def test_retries_have_a_deadline(monkeypatch):
