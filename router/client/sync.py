@@ -270,7 +270,7 @@ class Statement(_Waiting):
 
     def _ask(self, timeout: float | None) -> Asked:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
-        seconds = self._timeout(timeout)
+        seconds = self._seconds if timeout is None else self._timeout(timeout)  # saves two calls per read
         until = boottime() + seconds
         return self._inner.read(seconds) or self._wait(
             self._inner.ask, max(_LEAST_SECONDS, until - boottime())
