@@ -100,7 +100,9 @@ class Creation(BaseDatabaseCreation):
             sys.exit(1)
         if not keepdb:
             self._destroy_test_db(name, verbosity)
-        api.connect(name, create=True)
+        api.connect(
+            name, create=True, placement=self.connection.settings_dict["OPTIONS"].get("placement", "auto")
+        )
         return name
 
     def _may_destroy(self, name: str) -> bool:

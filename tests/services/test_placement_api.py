@@ -20,6 +20,8 @@ def test_placement_reaches_the_registry(monkeypatch):
     with raylite.local(settings=raylite.Config(), placement="dedicated"):
         assert api.settings().config.placement == "dedicated"
         raylite.init(placement="dedicated")
+        with pytest.raises(raylite.NotAllowed, match="placement"):
+            raylite.init(placement="shared")
         raylite.connect("a", create=True)
         raylite.connect("a", create=True, placement="shared")
         raylite.connect("b", create=True, placement="shared")
