@@ -6,6 +6,7 @@ before it is synced. `Allegiance` knows whom the follower follows: the epoch pro
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import msgspec
@@ -90,6 +91,7 @@ class FollowerLog:
         self.allegiance = Allegiance(promised, started, lease_seconds)
         self.has_room = True
         self.wall_us = 0
+        self._on_demand = False
         self._joined_at = started
         self._unverified_since = started if recovered else None
 
@@ -118,8 +120,16 @@ class FollowerLog:
         return self.allegiance.lease_seconds(now)
 
     def missed_seconds(self, now: float) -> float:
-        """How long ago the lease ended that somebody heard since this start has not released; 0 if it did not."""
-        return self.allegiance.missed_seconds(now)
+        """How long ago the lease ended that somebody heard since this start has not released; 0 if it did not.
+
+        A leader without periodic heartbeats is never missed.
+        """
+        return 0.0 if self._on_demand else self.allegiance.missed_seconds(now)
+
+    @property
+    def expects_heartbeats(self) -> bool:
+        """Whether `missed_seconds` can become positive without another message."""
+        return self.missed_seconds(math.inf) > 0
 
     def unled_seconds(self, now: float) -> float:
         """For how long no leader has had a lease, nor has anybody asked this follower to join."""
@@ -250,6 +260,7 @@ class FollowerLog:
         if message.epoch > self.allegiance.promised:
             effects += self._follow(message.epoch)
         leased = self.allegiance.renew(message.epoch, message.directory, now)
+        self._on_demand = message.on_demand
         start = self.held.index.find(message.previous)
         if start is None:
             return [*effects, Reply(to, self._mismatch(message))]

@@ -137,6 +137,11 @@ class Queries:
         self._answering = 0
         self._over = False
 
+    @property
+    def holds_responses(self) -> bool:
+        """Whether a response waits for a commit or for the lease."""
+        return bool(self.leased or self._gate)
+
     # Before they run
 
     def admit(self, bookmark: Bookmark | None, now: float, *, goes_on: bool = False) -> None:

@@ -11,6 +11,9 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_PLACES
 
+_ITEM_BYTES = 180
+"""The Python objects of one digest or epoch."""
+
 
 class History:
     """The digests of a log's recent entries, and a table of epochs that covers the older ones.
@@ -29,6 +32,11 @@ class History:
     def epochs(self) -> tuple[tuple[int, int], ...]:
         """The table of epochs."""
         return tuple(self._epochs)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the history's size in memory."""
+        return (len(self._digests) + len(self._epochs)) * _ITEM_BYTES
 
     def learn_epochs(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of epochs, and keep the local epochs that are newer."""

@@ -15,6 +15,8 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 
 KEY_BYTES: Final = 16
+_NOTE_OVERHEAD_BYTES: Final = 220
+"""The Python objects and the dictionary slot of one note."""
 
 
 def encode_notes(notes: Sequence[bytes]) -> bytes:
@@ -44,6 +46,11 @@ class Keys:
         self._most, self._most_bytes = most, most_bytes
         self._notes: dict[bytes, tuple[int, bytes]] = {}
         self._bytes = 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the table's size in memory."""
+        return self._bytes + len(self._notes) * _NOTE_OVERHEAD_BYTES
 
     def add(self, sequence: int, notes: bytes) -> None:
         """Add the encoded notes of the next entry. Raise `Corrupt` if they are invalid."""

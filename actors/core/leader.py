@@ -165,6 +165,9 @@ class Leader:
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.window, now)
 
+    def _make_replica(self, replica: str, confirmed: Bookmark, now: float) -> Peer:
+        return Peer(replica, None, confirmed, now)
+
     def _make_membership(self) -> Membership:
         return Membership(self.voters, self.confirmation)
 
@@ -255,7 +258,7 @@ class Leader:
 
     def follow(self, replica: str, confirmed: Bookmark, now: float) -> Sequence[Effect]:
         """A replica's connection is there, and it holds the log up to `confirmed`."""
-        peer = self.peers[replica] = Peer(replica, None, confirmed, now)
+        peer = self.peers[replica] = self._make_replica(replica, confirmed, now)
         ordinal = self.window.find(confirmed)
         if ordinal is not None:
             peer.stream_from(ordinal, confirmed)
@@ -296,11 +299,14 @@ class Leader:
         for peer in self.peers.values():
             if peer.is_stuck(now):
                 effects.append(self._shipping.probe(peer, now))
-            elif peer.wants_heartbeat(now):
+            elif self._wants_heartbeat(peer, now):
                 effects.append(self._shipping.heartbeat(peer, now))
             elif peer.wants_fetch() and peer.place is not None:
                 effects += self._catching_up.begin(peer, peer.place, now)
         return effects
+
+    def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
+        return peer.wants_heartbeat(now)
 
     def _set_clock(self, now: float) -> None:
         """Most clocks may have been wrong when this reign began, as after a start of the machine that all are on.

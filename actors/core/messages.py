@@ -65,6 +65,7 @@ class Append(Message, frozen=True):
     confirmed: the leader's newest confirmed entry; confirmed_us: the leader's wall clock at that confirmation.
     To a replica, `incarnation` is empty, and `confirmed` is never behind `place`. The first message of a connection has
     `epochs` too (see `Promised`), and `newest`: what `confirmed` would be without that.
+    on_demand: the leader sends no periodic heartbeats, so its silence must not be reported.
     """
 
     incarnation: str
@@ -78,6 +79,7 @@ class Append(Message, frozen=True):
     confirmed_us: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
     newest: Bookmark | None = None
+    on_demand: bool = False
 
 
 class Read(Message, frozen=True):
@@ -127,9 +129,13 @@ class Drop(Message, frozen=True):
 
 
 class Check(Message, frozen=True):
-    """Ask which of these databases, each with this follower's incarnation in it, it does not hold. database: ""."""
+    """Ask which of these databases, each with this follower's incarnation in it, it does not hold. database: "".
+
+    confirmed: if not empty, a commit position for each holding. A log with another one also counts as not held.
+    """
 
     holdings: tuple[tuple[str, str], ...]
+    confirmed: tuple[Bookmark | None, ...] = ()
 
 
 # To a primary

@@ -20,9 +20,10 @@ import msgspec
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
-from raylite.actors.core.gate import Queries, Respond
+from raylite.actors.core.gate import Queries, Respond, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
+from raylite.actors.core.on_demand import OnDemandLeader
 from raylite.actors.core.piece import Piece
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds
@@ -60,7 +61,10 @@ Effect = lead.Effect | take.Ask | Begin | Replay | Respond
 
 
 class PrimaryCore:
-    """The state machine of one primary of one database. `queries` is None until the takeover succeeds."""
+    """The state machine of one primary of one database. `queries` is None until the takeover succeeds.
+
+    With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `has_work`.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,9 @@ class PrimaryCore:
         jitter: float,
         bounds: Bounds = DEFAULT_BOUNDS,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
+        on_demand: bool = False,
     ) -> None:
+        self.on_demand = on_demand
         self.database, self.name, self.directory = database, name, directory
         self.phase = Phase.TAKING_OVER
         self._bounds = bounds
@@ -107,6 +113,51 @@ class PrimaryCore:
         """The newest entry that this primary knows to be committed."""
         return self.leader.confirmed if self.leader else None
 
+    def has_work(self, now: float) -> bool:
+        """Return whether `tick` is needed. Only another event can change the result from False to True."""
+        if self.phase is Phase.OVER:
+            return False
+        if self.phase is not Phase.OPEN or not isinstance(self.leader, OnDemandLeader):
+            return True
+        return (self.queries is not None and self.queries.holds_responses) or self.leader.has_work(now)
+
+    # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
+
+    def renew(self, now: float) -> list[Effect]:
+        """Renew the lease if it has lapsed or is about to. Call this when a read arrives or a query is rejected."""
+        leader = self._on_demand_leader()
+        return [*leader.renew(now)] if leader else []
+
+    def resume(self, now: float) -> list[Effect]:
+        """Contact all followers, because one of them may need repair."""
+        leader = self._on_demand_leader()
+        return [*leader.contact_followers(now)] if leader else []
+
+    def spread_commit(self, now: float) -> list[Effect]:
+        """Send the commit position now, and expect absent followers to connect. Call this before a trim."""
+        leader = self._on_demand_leader()
+        if leader is None:
+            return []
+        leader.expect_absent(now)
+        return [*leader.spread_commit(now)]
+
+    def follower_silent(self, name: str, since: float) -> None:
+        """Record that a follower has not responded to the host's heartbeat since this time."""
+        leader = self._on_demand_leader()
+        for peer in leader.follower(name) if leader else ():
+            peer.expect(since)
+
+    def follower_responds(self, name: str) -> None:
+        """Record that a follower responds to the host's heartbeat."""
+        leader = self._on_demand_leader()
+        for peer in leader.follower(name) if leader else ():
+            peer.presume_alive()
+
+    def _on_demand_leader(self) -> OnDemandLeader | None:
+        return (
+            self.leader if isinstance(self.leader, OnDemandLeader) and self.phase is not Phase.OVER else None
+        )
+
     # Events of the relay
 
     def begin(self, adopted: take.Adopted, now: float) -> list[Effect]:
@@ -115,7 +166,14 @@ class PrimaryCore:
         self.leader = self._make_leader(adopted, now)
         self.history = History(adopted.tail, adopted.epochs)
         self.queries = self._make_queries(self.leader, self.history)
-        probes = [effect for peer in sorted(self._connected) for effect in self.leader.connected(peer, now)]
+        probes: list[Effect] = []
+        # A promise has already told where the follower's log ends, so a probe would only add a round trip.
+        matching = {peer_of(one) for one, told in self.takeover.promises.items() if told.tail == adopted.tail}
+        for peer in sorted(self._connected):
+            if self.on_demand and peer in matching and peer in self.leader.peers:
+                self.leader.peers[peer].stream_from(0, adopted.tail)
+            else:
+                probes += self.leader.connected(peer, now)
         return [Begin(adopted), *probes]
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
@@ -182,7 +240,15 @@ class PrimaryCore:
         for piece in pieces:
             if piece.last:
                 self.history.extend(piece.place)
+        if isinstance(self.leader, OnDemandLeader):
+            self.leader.expect_absent(now)
         return self._carry(self.leader.propose(pieces, now), now)
+
+    def finished(self, waiting: Waiting, now: float) -> Sequence[Effect]:
+        """Hold the response of a finished query until it is safe to send. See `Queries.finished`."""
+        assert self.queries is not None, "a query runs only after the takeover"
+        released = self.queries.finished(waiting, now)
+        return [*released, *self.renew(now)] if self.queries.leased else released
 
     def replayed(self) -> list[Effect]:
         """Open for queries now that the file has reached the `Replay` position. Return deferred proposals."""
@@ -249,7 +315,8 @@ class PrimaryCore:
         )
 
     def _make_leader(self, adopted: take.Adopted, now: float) -> lead.Leader:
-        return lead.Leader(self.database, adopted, now, self._bounds)
+        kind = OnDemandLeader if self.on_demand else lead.Leader
+        return kind(self.database, adopted, now, self._bounds)
 
     def _make_queries(self, leader: lead.Leader, history: History) -> Queries:
         return Queries(self.name, leader, history)
@@ -271,6 +338,8 @@ class PrimaryCore:
                 carried += self.queries.confirmed(effect.place, now)
         if self.queries and self.queries.leased:
             carried += self.queries.retry(now)
+            if self.queries.leased:
+                carried += self.renew(now)
         return carried
 
     def _end(self) -> Sequence[Effect]:

@@ -48,6 +48,7 @@ class Peer:
         reached: A position before the window that the peer acknowledged on this connection.
         agreed: The start of the window when the latest catch-up read was requested. The source's log matches the
             leader's up to there, even if the window has moved since.
+        told: The commit position in the latest append from the window.
         conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
             probed.
     """
@@ -71,6 +72,7 @@ class Peer:
         self.refuses = self.low = self.full = False
         self.reached: Bookmark | None = None
         self.agreed = place
+        self.told: Bookmark | None = None
         self.conflict: Bookmark | None = None
 
     @property
@@ -86,9 +88,13 @@ class Peer:
         """Return whether this message was sent at or after the latest probe."""
         return self.connected and number >= self.numbers_from
 
+    def silence(self, now: float) -> float:
+        """Return for how many seconds the peer has not replied."""
+        return now - self.heard_at
+
     def answers(self, now: float) -> bool:
         """Return whether the peer has replied recently. An isolated follower never counts."""
-        return now - self.heard_at < PEER_SILENCE_SECONDS and self.conflict is None
+        return self.silence(now) < PEER_SILENCE_SECONDS and self.conflict is None
 
     def is_stuck(self, now: float) -> bool:
         """Return whether a reply is overdue."""

@@ -70,7 +70,7 @@ class Shipping:
             self.number += 1
             peer.sends(self.number, size, now)
             peer.next, peer.next_place = end, last.place
-            mark = self._mark(peer, end)
+            mark = peer.told = self._mark(peer, end)
             shipped.append(Ship(peer.id, self.number, previous, first, end, last.place, mark))
         return shipped
 
@@ -83,7 +83,8 @@ class Shipping:
         self.number += 1
         peer.sends(self.number, 0, now)
         place = peer.next_place if peer.place is None else peer.place
-        return Ship(peer.id, self.number, place, peer.next, peer.next, place, self._mark(peer, peer.next))
+        mark = peer.told = self._mark(peer, peer.next)
+        return Ship(peer.id, self.number, place, peer.next, peer.next, place, mark)
 
     def probe(self, peer: Peer, now: float) -> Ship:
         """Ask the peer whether it holds the whole log."""

@@ -107,6 +107,10 @@ class Takeover:
             return False
         return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
 
+    def start_above(self, epoch: int) -> None:
+        """Skip the epochs up to one that is known to have been used, so that the first attempt is not refused."""
+        self._highest = max(self._highest, epoch)
+
     def require(self, confirmed: Bookmark | None) -> None:
         """Do not go on without the absent members unless the log reaches this entry. None lifts the condition."""
         self.required, self.expects_evidence = confirmed, False

@@ -1,23 +1,171 @@
-"""Watches the followers on behalf of all primaries of a host."""
+"""Watches the followers on behalf of all primaries of a host, which send no heartbeats while they are idle."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
+from raylite.actors.core import messages as m
+from raylite.actors.links import Link
+from raylite.actors.machine import boottime
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service import Service
+from raylite.actors.primary.relay import Relay
+from raylite.actors.service import Service, answers_nothing
+from raylite.policies import limits
+from raylite.policies.errors import Error
+
+PING_SECONDS: Final = 1.0
+"""Pause between two heartbeats to a follower."""
+SILENT_PINGS: Final = 2
+"""Missed heartbeats in a row after which a follower is silent. One can be due to a stall of this process."""
+UNANSWERED_PINGS: Final = 16
+"""Unanswered heartbeats after which the connection is replaced."""
+LIST_SECONDS: Final = 10.0
+"""Interval at which the primaries are asked which followers they use."""
+CHECK_SECONDS: Final = 60.0
+"""Interval at which a follower is asked which logs it lacks, or at which its replacement is tried again."""
+RESUME_SECONDS: Final = 0.02
+"""Pause between two primaries that resume for one follower, so that repairs do not delay queries."""
+
+Primaries = Callable[[], Iterable[Primary]]
 
 
 class FollowerWatch:
     """One heartbeat for each follower, however many databases the follower holds."""
 
-    def __init__(self, host: Service, primaries: Callable[[], Iterable[Primary]]) -> None:
+    def __init__(self, host: Service, primaries: Primaries) -> None:
         self._host, self._primaries = host, primaries
+        self._watched: dict[str, _Watched] = {}
 
     @property
     def silent(self) -> tuple[str, ...]:
         """The followers that do not respond."""
-        return ()
+        return tuple(name for name, one in self._watched.items() if one.is_silent)
 
     async def run(self) -> None:
         """Watch until cancelled."""
+        try:
+            while True:
+                relays = _relays(self._primaries)
+                names = {member.follower for relay in relays for member in relay.core.contacts}
+                for name in sorted(self._watched.keys() - names):
+                    self._watched.pop(name).close()
+                for name in sorted(names - self._watched.keys()):
+                    self._watched[name] = _Watched(self._host, name, self._primaries)
+                await asyncio.sleep(LIST_SECONDS if names else PING_SECONDS)
+        finally:
+            for one in self._watched.values():
+                one.close()
+
+
+class _Watched:
+    """The heartbeat to one follower, and the repairs that its absence or return makes necessary."""
+
+    def __init__(self, host: Service, name: str, primaries: Primaries) -> None:
+        self._name, self._primaries = name, primaries
+        self._heard_at, self._missed = boottime(), 0
+        self._check_at = -math.inf
+        self._link = Link(
+            host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=answers_nothing
+        )
+        self._tasks = host.hold(self._beat()), host.hold(self._repair())
+
+    @property
+    def is_silent(self) -> bool:
+        return self._missed >= SILENT_PINGS
+
+    @property
+    def _is_gone(self) -> bool:
+        return boottime() - self._heard_at >= limits.FOLLOWER_GONE_SECONDS
+
+    def close(self) -> None:
+        self._link.close()
+        for task in self._tasks:
+            task.cancel()
+
+    def _check_soon(self) -> None:
+        self._check_at = -math.inf
+
+    async def _beat(self) -> None:
+        while True:
+            await asyncio.sleep(PING_SECONDS)
+            if await self._ping():
+                if self.is_silent:
+                    self._check_soon()
+                    for relay in _relays(self._primaries):
+                        relay.core.follower_responds(self._name)
+                        if self._is_gone:  # a failed replacement is no problem any more
+                            relay.review_members()
+                self._heard_at, self._missed = boottime(), 0
+            else:
+                self._missed += 1
+                if self._missed == SILENT_PINGS:
+                    for relay in _relays(self._primaries):
+                        relay.core.follower_silent(self._name, self._heard_at)
+
+    async def _ping(self) -> bool:
+        connection = self._link.connection
+        if connection is None:
+            return False
+        try:
+            await connection.ping(limits.PEER_SILENCE_SECONDS)
+        except Error:
+            if connection.waiting >= UNANSWERED_PINGS:
+                connection.close("the follower does not respond")
+            return False
+        return True
+
+    async def _repair(self) -> None:
+        while True:
+            await asyncio.sleep(PING_SECONDS)
+            if boottime() < self._check_at or (self.is_silent and not self._is_gone):
+                continue
+            self._check_at = boottime() + CHECK_SECONDS
+            if self.is_silent:
+                await self._replace()
+            else:
+                with contextlib.suppress(Error):  # a new connection or the next interval repeats the check
+                    await self._check()
+
+    async def _check(self) -> None:
+        """Ask the follower about all databases in one request, and resume the primaries that have work for it."""
+        connection, holdings = self._link.connection, self._holdings()
+        if connection is None or not holdings:
+            return
+        request = m.Check(
+            "",
+            tuple((relay.core.database, incarnation) for relay, incarnation in holdings),
+            tuple(relay.core.confirmed for relay, _ in holdings),
+        )
+        reply = await connection.call(request)
+        lacking = set(reply.databases if isinstance(reply, m.Lacking) else ())
+        for relay, _ in holdings:
+            if relay.is_idle:
+                relay.core.follower_responds(self._name)
+        for relay, _ in holdings:
+            if not self.is_silent and (relay.core.database in lacking or relay.owes(self._name)):
+                relay.resume()
+                await asyncio.sleep(RESUME_SECONDS)
+
+    async def _replace(self) -> None:
+        for relay, _ in self._holdings():
+            if self.is_silent:
+                relay.core.follower_silent(self._name, self._heard_at)
+                relay.review_members()
+                await asyncio.sleep(RESUME_SECONDS)
+
+    def _holdings(self) -> list[tuple[Relay, str]]:
+        """Return the primaries that use this follower, each with the follower's incarnation in that database."""
+        return [
+            (relay, member.incarnation)
+            for relay in _relays(self._primaries)
+            for member in relay.core.contacts
+            if member.follower == self._name and relay.core.leader is not None
+        ]
+
+
+def _relays(primaries: Primaries) -> Iterator[Relay]:
+    return (one.relay for one in primaries() if one.relay is not None)

@@ -13,19 +13,22 @@ from raylite.actors.primary.relay import Relay
 from raylite.actors.registry_client import Registrar
 from raylite.actors.service import Service
 from raylite.policies.errors import Error
+from raylite.policies.quorum import Members
 from raylite.policies.status import Verified
 
 
 class Duties:
     """The duties of one reign, from its opening on."""
 
-    def __init__(self, service: Service, registrar: Registrar, relay: Relay) -> None:
+    def __init__(self, service: Service, registrar: Registrar, relay: Relay, members: Members) -> None:
+        """`members` are those that the registry started the primary with."""
         self._service = service
         self._drill: Drill | None = None
-        self.replacing = Replacing(relay, registrar, service.ask_once)
+        self.replacing = Replacing(relay, registrar, service.ask_once, members if service.hosting else None)
         service.hold(Rejoining(relay).run())
         service.hold(self.replacing.run())
-        service.hold(service.around.keep_spare(service.place("spare")))
+        if service.hosting is None:
+            service.hold(service.around.keep_spare(service.place("spare")))
 
     def begin_drills(self, verify: Callable[[], Awaitable[Verified]], directory: Path) -> None:
         """There is cold storage, which `verify` compares the database with. directory: the primary's."""

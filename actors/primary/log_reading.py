@@ -77,6 +77,7 @@ class LogReading:
     async def _read_from(self, member: Member, after: Bookmark) -> Payload | None:
         connection = self._link(member).connection
         if connection is None:
+            self._link(member).want()
             return None
         request = m.Read(self._core.database, member.incarnation, after, limits.READ_BYTES)
         try:

@@ -31,24 +31,43 @@ _SPARE_ADVICE: Final = (
 )
 
 
+class _Reviews:
+    """Paces a task that looks after the members. An on-demand primary looks only after `due` was set."""
+
+    def __init__(self, relay: Relay) -> None:
+        self._on_demand, self.due = relay.core.on_demand, asyncio.Event()
+        relay.member_reviews.append(self.due)
+
+    async def next(self) -> None:
+        if self._on_demand:
+            await self.due.wait()
+        await asyncio.sleep(limits.REJOIN_SECONDS / 4)
+        self.due.clear()
+
+
 class Replacing:
     """Replaces followers that are gone for good, one after the other, by itself or by command.
 
     The registry chooses the newcomers. This runs until it is cancelled. problem: why a follower could not be replaced,
-    or "".
+    or "". noted: the members that the registry is known to have.
     """
 
-    def __init__(self, relay: Relay, registrar: Registrar, ask: AskOnce) -> None:
+    def __init__(
+        self, relay: Relay, registrar: Registrar, ask: AskOnce, noted: Members | None = None
+    ) -> None:
         self._relay, self._registrar, self._ask = relay, registrar, ask
         self._wanted: dict[str, str] = {}
         self._passed_over: set[str] = set()
-        self._noted: Members | None = None
+        self._noted = noted
+        self._reviews = _Reviews(relay)
         self.problem = ""
 
     async def run(self) -> None:
         """Looks again and again."""
         while True:
-            await asyncio.sleep(limits.REJOIN_SECONDS / 4)
+            if self._wanted or self._noted != self._relay.core.members:
+                self._reviews.due.set()
+            await self._reviews.next()
             leader = self._relay.core.leader
             if leader is not None and not leader.members.following:
                 await self._look(leader)
@@ -68,6 +87,7 @@ class Replacing:
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
         self._wanted[follower], self.problem = other, ""
+        self._reviews.due.set()
         try:
             async with asyncio.timeout(limits.REPLACING_SECONDS):
                 while follower in self._names():
@@ -122,7 +142,7 @@ class Replacing:
         def silence(member: Member) -> float:
             """Replacing a follower with a conflicting log would end the report of data loss."""
             peer = leader.peers[peer_of(member)]
-            return 0.0 if peer.conflict else now - peer.heard_at
+            return 0.0 if peer.conflict else peer.silence(now)
 
         longest = max(current, key=silence)
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
@@ -171,13 +191,18 @@ class Finding:
 
     async def run(self) -> None:
         """Until a quorum has promised."""
-        while self._takeover.adopted is None:
+        while not self._has_succeeded():
             await asyncio.sleep(limits.HINT_SECONDS)
+            if self._has_succeeded():
+                return
             asked = (self._inspect(one) for one in sorted(await self._names()))
             held = [one for one in await asyncio.gather(*asked) if one is not None]
             if held:
                 newest = max(held, key=lambda one: (one.tail.epoch, one.tail.sequence))
                 self._takeover.learn(newest.members)
+
+    def _has_succeeded(self) -> bool:
+        return self._takeover.adopted is not None
 
     async def _names(self) -> set[str]:
         known: tuple[Member, ...] = self._takeover.members.everyone
@@ -205,11 +230,12 @@ class Rejoining:
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
         self._since: dict[Member, float] = {}
+        self._reviews = _Reviews(relay)
 
     async def run(self) -> None:
         """Looks again and again."""
         while True:
-            await asyncio.sleep(limits.REJOIN_SECONDS / 4)
+            await self._reviews.next()
             leader = self._relay.core.leader
             if leader is not None and not leader.members.following:
                 lost = self._lost(leader)

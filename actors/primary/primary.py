@@ -14,6 +14,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.leader import Leader
+from raylite.actors.core.on_demand import GUEST_BOUNDS
+from raylite.actors.core.sending import DEFAULT_BOUNDS
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime, wall_us
@@ -34,17 +36,19 @@ from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.writer import Writer
 from raylite.actors.registry_client import Registrar
 from raylite.actors.service import Hosting, Service, Surroundings
+from raylite.actors.shutdown import Shutdown
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection
+from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
     Corrupt,
     Error,
+    NoQuorum,
     NotPrimary,
     StorageFull,
     Unreachable,
@@ -78,6 +82,8 @@ class Primary(PastMethods, Service):
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
         self._awaited_end: asyncio.TimerHandle | None = None
+        self._shutdown, self._is_ended = Shutdown(), False
+        self._generation: Generation | None = None
         self._opening = Opening(config.database, config.database_id, self._epoch)
         self.past = PrimaryPast(
             config.database,
@@ -103,7 +109,10 @@ class Primary(PastMethods, Service):
             case Query():
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
-                    response = self._dispatcher.submit(payload, caller=connection)
+                    if self.hosting is None:
+                        response = self._dispatcher.submit(payload, caller=connection)
+                    else:
+                        response = self._submit_on_demand(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
                 return self._query(payload, connection)
             case m.Follow(database=self.config.database_id) if (
@@ -118,6 +127,19 @@ class Primary(PastMethods, Service):
                 return self._transfers.answer(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._epoch())
+
+    def _submit_on_demand(
+        self, dispatcher: Dispatcher, query: Query, caller: Connection | None
+    ) -> Later[Answer | Failure]:
+        """Submit a guest's query. The lease for a read is renewed while the read runs."""
+        assert self.relay is not None, "the dispatcher is created after the relay"
+        if query.only_reads or query.expect_read:
+            self.relay.renew()
+        try:
+            return dispatcher.submit(query, caller=caller)
+        except (NoQuorum, NotPrimary):
+            self.relay.rejected()
+            raise
 
     async def up(self) -> None:
         """Returns once it has opened its database, or cannot for now, or after a while."""
@@ -171,6 +193,8 @@ class Primary(PastMethods, Service):
         with self.idleness.ended(query):
             await self._opening.wait(min(query.seconds, limits.OPENING_SECONDS))
             if query.at:
+                if self.relay is not None:
+                    self.relay.renew()
                 execution, goal = await self.past.read(query)
                 return self.served.answer(query, execution, goal, began)
         if self._opening.problem is not None:
@@ -183,6 +207,13 @@ class Primary(PastMethods, Service):
         if self._duties is None:
             raise NotPrimary(self.config.database, 0)
         return await self._duties.replacing.replace(follower, other)
+
+    async def current_members(self) -> tuple[str, ...]:
+        """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
+        leader = self._leader()
+        if self.relay is None or leader is None or not await self.relay.has_lease() or leader.changes_members:
+            return ()
+        return tuple(one.follower for one in leader.members.current)
 
     async def flush(self) -> None:
         """Return once cold storage holds every confirmed entry, or at once if cold storage is off.
@@ -220,8 +251,7 @@ class Primary(PastMethods, Service):
 
     async def _locate(self, place: Bookmark) -> m.Pieces | m.Missing | None:
         """Answer a starting replica: None if the log has this entry, else what the followers hold instead."""
-        leader = self._leader()
-        if self.relay is None or leader is None or not leader.may_answer(boottime()):
+        if self.relay is None or not await self.relay.has_lease():
             raise NotPrimary(self.config.database, self._epoch())
         return None if await ConfirmedLog(self.relay).has(place) else await self.relay.read(place)
 
@@ -233,13 +263,12 @@ class Primary(PastMethods, Service):
 
     async def _start(self) -> None:
         config = self.config
-        self._directory = await threads.run(
-            Directory.claim_or_fresh,
-            self.place(config.directory),
-            max(config.lock_seconds, self.settings.config.lease_seconds),
-            discard=Directory.release,
+        self._directory = await Directory.acquire(
+            self.place(config.directory), max(config.lock_seconds, self.settings.config.lease_seconds)
         )
-        spool = await threads.run(Spool, self._directory.spool)
+        if self.is_fenced:  # a takeover would fence the rightful primary
+            return
+        spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
         reign = core.PrimaryCore(
             config.database_id,
@@ -247,8 +276,17 @@ class Primary(PastMethods, Service):
             config.members,
             self._directory.id,
             jitter=machine.here.random(),
+            bounds=GUEST_BOUNDS if self.hosting else DEFAULT_BOUNDS,
             lease_seconds=self.settings.config.lease_seconds,
+            on_demand=self.hosting is not None,
         )
+        if self.hosting is not None:
+            with contextlib.suppress(
+                Corrupt, OSError
+            ):  # without the hint the takeover has one more round trip
+                record = self._directory.read_record()
+                if record is not None and record.database_id == config.database_id:
+                    reign.takeover.start_above((record.goal or record.certain).epoch)
         self.relay = Relay(self, self, reign)
         self.hold(Finding(reign.takeover, self.registrar(), self.ask_once).run())
 
@@ -296,6 +334,9 @@ class Primary(PastMethods, Service):
                 reason = f"the database cannot be opened: {as_problem(error)}"
                 self._opening.failed(Unreachable(self.name, reason))
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+        if self.is_fenced:
+            return
+        self._generation = generation
         if self.settings.cold:
             self.archiving = Archiving(
                 self.settings,
@@ -320,7 +361,7 @@ class Primary(PastMethods, Service):
         self._opened_at = boottime()
         self.relay.replayed()
         self._opening.succeeded(self._dispatcher)
-        self._duties = Duties(self, self.registrar(), self.relay)
+        self._duties = Duties(self, self.registrar(), self.relay, self.config.members)
         if self.archiving is not None:
             self.hold(self.archiving.run(self.past.take))
             self._duties.begin_drills(self.past.verify, self._directory.path)
@@ -342,7 +383,7 @@ class Primary(PastMethods, Service):
     async def on_open(self) -> None:
         """Called once queries can run."""
         seconds = self.settings.hibernate_seconds
-        if seconds:
+        if seconds and self.hosting is None:  # the registry learns of idle guests from their host
             self.hold(ask_for_rest(self.idleness, self.registrar(), self.config.database_id, seconds))
 
     async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
@@ -360,15 +401,26 @@ class Primary(PastMethods, Service):
             return (
                 await self._last_upload(leader) if leader is not None and self._duties is not None else None
             )
-        if leader is None or not await is_settled(leader, self.archiving):
+        if leader is None or self.idleness.seconds < idle_seconds:
             return None
-        if self.idleness.seconds < idle_seconds:
+        if trims and self.relay is not None:
+            await self.relay.reconnect()
+        await self._checkpoint(leader)
+        if not await is_settled(leader, self.archiving) or self.idleness.seconds < idle_seconds:
             return None
         if trims and self.relay is not None and self.archiving is not None:
             self.relay.trim(leader.confirmed)
-        await self.stop()
+        self.fence()
         self._await_end()
+        await self._shutdown.run(self._close)
         return leader.members
+
+    async def _checkpoint(self, leader: Leader) -> None:
+        """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
+        if self._dispatcher is not None and self._file is not None and self._file.wal_bytes:
+            with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
+                async with asyncio.timeout(limits.SETTLE_SECONDS):
+                    await self._dispatcher.writer.maintain(partial(self._file.checkpoint, leader.confirmed))
 
     async def _last_upload(self, leader: Leader) -> Members:
         """Answers nobody any more; returns once cold storage has all that was acknowledged, raises `Unreachable`."""
@@ -390,8 +442,9 @@ class Primary(PastMethods, Service):
         )
         if self._awaited_end is not None:  # whoever asked before asks again
             self._awaited_end.cancel()
-        loop = asyncio.get_running_loop()
-        self._awaited_end = loop.call_later(limits.SETTLED_SECONDS, self.around.crash, unended)
+        if not self._is_ended:
+            loop = asyncio.get_running_loop()
+            self._awaited_end = loop.call_later(limits.SETTLED_SECONDS, self.around.crash, unended)
 
     def propose(self, members: Members) -> None:
         """Makes a members entry in the log's order, on the thread that makes all others."""
@@ -422,6 +475,13 @@ class Primary(PastMethods, Service):
         """The newest committed entry, or None until the takeover has succeeded."""
         return self.relay.core.confirmed if self.relay else None
 
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory of the window, the history and the idempotency keys."""
+        leader, history = self._leader(), self.relay.core.history if self.relay else None
+        keys = self._generation.keys.memory_bytes if self._generation else 0
+        return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
+
     async def drain(self, seconds: float) -> bool:
         """Prepare for a move. See `Dispatcher.drain`. A primary that is not open has nothing to wait for."""
         return self._dispatcher is None or await self._dispatcher.drain(seconds)
@@ -431,8 +491,6 @@ class Primary(PastMethods, Service):
         self._hand_over.close()
         self._opening.never()
         self._accepts_queries = False
-        if self._awaited_end is not None:
-            self._awaited_end.cancel()
         if self.relay is not None:
             self.relay.stop()
         if self._dispatcher is not None:
@@ -441,7 +499,13 @@ class Primary(PastMethods, Service):
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
+        self._is_ended = True
+        if self._awaited_end is not None:
+            self._awaited_end.cancel()
         self.fence()
+        await self._shutdown.run(self._close)
+
+    async def _close(self) -> None:
         if self.relay is not None:
             await self.relay.release()
         await super().stop()
@@ -449,7 +513,7 @@ class Primary(PastMethods, Service):
             await self._transfers.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
-        file, self._file = self._file, None  # a hibernating primary is stopped twice
+        file, self._file = self._file, None
         if file is not None:
             await self._workers.run(file.close)
         await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)

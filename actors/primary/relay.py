@@ -15,7 +15,7 @@ from raylite.actors.core.entry_writer import Made
 from raylite.actors.core.gate import Respond, Waiting
 from raylite.actors.core.leader import Propose
 from raylite.actors.core.piece import describe_all
-from raylite.actors.core.progress import peer_of
+from raylite.actors.core.progress import State, peer_of
 from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Adopted, Ask
 from raylite.actors.links import Link
@@ -23,6 +23,7 @@ from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.evidence import supply_evidence
 from raylite.actors.primary.log_reading import LogReading
 from raylite.actors.primary.outbox import Outbox
+from raylite.actors.primary.trims import Trims
 from raylite.actors.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -30,6 +31,8 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.quorum import Member, Members
+
+_RECONNECT_POLL_SECONDS = 0.005
 
 Told = Callable[[Bookmark, Error | None], None]
 """What a response's token is here: it gets the response's bookmark, and the error that leaves instead."""
@@ -55,7 +58,12 @@ class Owner(Protocol):
 
 
 class Relay:
-    """One reign's traffic. All of it runs on the actor's loop."""
+    """One reign's traffic. All of it runs on the actor's loop.
+
+    Attributes:
+        is_idle: The primary is on demand and has no work, so no timer is running.
+        member_reviews: Events that are set when the members may need attention. See `review_members`.
+    """
 
     def __init__(self, service: Service, owner: Owner, reign: core.PrimaryCore) -> None:
         self.core, self.cork = reign, service.cork
@@ -65,6 +73,9 @@ class Relay:
         self._replicas: dict[str, Connection] = {}
         self._informed: set[str] = set()
         self._confirmed_us = 0
+        self.is_idle, self._woken = False, asyncio.Event()
+        self.member_reviews: list[asyncio.Event] = []
+        self._trims = Trims(reign, self._link)
         self.read = LogReading(reign, self._link).read
         service.hold(supply_evidence(reign.takeover, service, reign.name))
         self._ticker = service.hold(self._tick())
@@ -81,8 +92,7 @@ class Relay:
 
     def finished(self, waiting: Waiting) -> None:
         """A query has run; its response waits for what it may have seen."""
-        assert self.core.queries is not None, "a query runs only after the takeover"
-        self._carry_out(self.core.queries.finished(waiting, boottime()))
+        self._carry_out(self.core.finished(waiting, boottime()))
 
     def stop(self) -> None:
         """Ends the reign and answers whoever waits."""
@@ -93,18 +103,69 @@ class Relay:
         """Gives the lease up, so that a successor need not wait it out."""
         for member in self.core.members.everyone:
             release = m.Release(self.core.database, member.incarnation, self.core.epoch)
-            self._link(member).post(release, lambda reply: None)
+            if (link := self._links.get(peer_of(member))) is not None:
+                link.post(release, lambda reply: None)
         await asyncio.sleep(0)
 
     def trim(self, held: Bookmark) -> None:
         """Tells followers that cold storage holds everything up to this confirmed entry."""
-        leader, history = self.core.leader, self.core.history
-        if leader is None or history is None:
-            return
-        for member in self.core.contacts:
-            if member not in leader.conflicts:
-                trim = m.Trim(self.core.database, member.incarnation, held, history.epochs)
-                self._link(member).post(trim, lambda reply: None)
+        self._carry_out(self.core.spread_commit(boottime()))
+        self._trims.start(held)
+
+    async def reconnect(self) -> None:
+        """Give the followers whose connections ended during an idle period a moment to connect and catch up."""
+        self._carry_out(self.core.spread_commit(boottime()))
+        leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
+        while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
+            if all(one.state is State.STREAMING for one in leader.peers.values() if one.answers(now)):
+                return
+            await asyncio.sleep(_RECONNECT_POLL_SECONDS)
+
+    # Leases on demand
+
+    def renew(self) -> None:
+        """See `PrimaryCore.renew`."""
+        self._carry_out(self.core.renew(boottime()))
+
+    def rejected(self) -> None:
+        """Contact the followers after a rejected query, so that a retry is judged by current facts."""
+        if self.core.on_demand:
+            self.resume()
+
+    async def has_lease(self) -> bool:
+        """Return whether the lease is valid now. An on-demand primary first tries to renew it."""
+        leader, now = self.core.leader, boottime()
+        if leader is not None and self.core.on_demand and not leader.may_answer(now):
+            decided = asyncio.Event()
+            deadline = now + limits.PEER_SILENCE_SECONDS
+            told: Told = lambda bookmark, error: decided.set()  # noqa: E731
+            self.finished(Waiting(told, leader.confirmed, False, deadline))
+            await decided.wait()
+        return leader is not None and leader.may_answer(boottime())
+
+    def resume(self) -> None:
+        """Contact all followers, also those that were silent. Each gets what it lacks."""
+        if self.core.phase is not core.Phase.OVER:
+            for peer in self._links:
+                self._trims.repeat(peer)
+            self._carry_out(self.core.resume(boottime()))
+            self._wake()
+
+    def owes(self, follower: str) -> bool:
+        """Return whether this follower is silent towards this primary, or may lack an entry or a trim."""
+        leader = self.core.leader
+        if leader is None:
+            return False
+        return leader.confirmation.unconfirmed > 0 or any(
+            not one.answers(boottime()) or self._trims.is_owed(one.id)
+            for one in leader.peers.values()
+            if one.member is not None and one.member.follower == follower
+        )
+
+    def review_members(self) -> None:
+        """Have the tasks that repair and replace followers look at the members."""
+        for due in self.member_reviews:
+            due.set()
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
         """Begins to put one in another's place; nothing happens while a change is under way."""
@@ -132,6 +193,8 @@ class Relay:
         if leader and message.confirmed.epoch > leader.epoch and leader.may_answer(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
             connection.post(m.Diverged(self.core.database, message.confirmed.epoch), lambda reply: None)
+        elif leader and message.confirmed.epoch > leader.epoch:
+            self.renew()  # this primary is then fenced, or has a lease at the replica's next attempt
         self._drop_replica(peer)
         self._replicas[peer] = connection
         try:
@@ -148,11 +211,16 @@ class Relay:
             self._links[peer] = Link(
                 self._service,
                 member.follower,
-                on_up=lambda connection: self._carry_out(self.core.connected(peer, boottime())),
+                on_up=lambda connection: self._connected(peer),
                 on_down=lambda: self._lost(peer),
                 handler=lambda connection, payload: None,
+                on_demand=self.core.on_demand,
             )
         return self._links[peer]
+
+    def _connected(self, peer: str) -> None:
+        self._trims.repeat(peer)
+        self._carry_out(self.core.connected(peer, boottime()))
 
     def _lost(self, peer: str) -> None:
         self._replicas.pop(peer, None)
@@ -207,6 +275,14 @@ class Relay:
                     self._owner.confirmed()
                 case _:
                     self._tell_owner(effect)
+        if self.is_idle and self.core.has_work(boottime()):
+            self._wake()
+
+    def _wake(self) -> None:
+        self.is_idle = False
+        self._woken.set()
+        for link in self._links.values():
+            link.want()
 
     def _tell_owner(self, effect: core.Effect) -> None:
         match effect:
@@ -216,6 +292,7 @@ class Relay:
                 self._owner.replay(effect.place)
             case Propose():
                 self._owner.propose(effect.members)
+                self.review_members()
             case lead.Fenced():
                 self._owner.fenced(effect.epoch)
             case _:
@@ -231,7 +308,7 @@ class Relay:
     def _append(self, effect: Ship | Forward, pieces: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer
-        if leader is None or peer not in leader.peers:
+        if leader is None or peer not in leader.peers or self.core.phase is core.Phase.OVER:
             return
         member = leader.peers[peer].member
         if member is None:
@@ -258,6 +335,7 @@ class Relay:
             self._confirmed_us,
             epochs,
             newest,
+            self.core.on_demand,
         )
         connection.post(message, partial(self._received, peer))
 
@@ -288,7 +366,7 @@ class Relay:
     async def _tick(self) -> None:
         while True:
             for member in self.core.contacts:
-                self._link(member)
+                self._link(member).want()
             self._forget_former({peer_of(member) for member in self.core.contacts})
             self._carry_out(self.core.tick(boottime()))
             if self.core.is_stranded(boottime()):
@@ -297,7 +375,19 @@ class Relay:
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
+            self._trims.tick()
+            if self.core.on_demand:
+                await self._wait_for_work()
             await asyncio.sleep(limits.TICK_SECONDS)
+
+    async def _wait_for_work(self) -> None:
+        leader = self.core.leader
+        if not self.core.has_work(boottime()):
+            self.is_idle = True
+            self._woken.clear()
+            await self._woken.wait()
+        elif leader is not None and leader.heals:
+            self.review_members()
 
     def _forget_former(self, contacts: set[str]) -> None:
         """Nobody is dialled that is neither a member nor to become one."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raylite.actors import log, threads
 from raylite.actors.core import messages as m
-from raylite.actors.machine import boottime, token_hex
+from raylite.actors.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.replay import advance_by, bring_up
@@ -51,7 +51,7 @@ class Resolution:
         inspect = m.Inspect(self._core.database)
         requests = (self._service.ask_once(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
-        if not leader.may_answer(boottime()):  # the entries of a newer primary would look like a conflict
+        if not await self._relay.has_lease():  # the entries of a newer primary would look like a conflict
             raise NotPrimary(self._core.name, self._core.epoch)
         done: list[str] = []
         for follower, held in zip(followers, answers, strict=True):
@@ -81,7 +81,7 @@ class Resolution:
         foreign, leader = await archiving.foreign_entry(), self._core.leader
         if foreign is None:
             return []
-        if leader is None or not leader.may_answer(boottime()):
+        if leader is None or not await self._relay.has_lease():
             raise NotPrimary(self._core.name, self._core.epoch)
         if foreign.epoch >= leader.epoch:
             await self._restart_above(foreign.epoch)

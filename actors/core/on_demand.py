@@ -1,0 +1,153 @@
+"""A leader without periodic heartbeats, for primaries that run in a host (docs/internals/hosts.md).
+
+It renews its lease when a read needs it, and sends one heartbeat after a write to spread the commit position. Becoming
+idle sends nothing and leaves the lease alone, so safety rests on the same lease check as with periodic heartbeats.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from raylite.actors.core.leader import Effect, Leader
+from raylite.actors.core.progress import Peer, State
+from raylite.actors.core.quorum import Voters
+from raylite.actors.core.sending import Bounds
+from raylite.actors.core.takeover import Adopted
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.quorum import Member, Members
+
+RENEW_SECONDS: Final = 1.2
+"""A read renews a lease that has less time left. A read every second then never waits, even across regions."""
+IDLE_WINDOW_BYTES: Final = 16 << 10
+"""The window of an idle leader. Peers that are further behind catch up from a follower."""
+GUEST_BOUNDS: Final = Bounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
+"""A host has hundreds of windows, so each is smaller than that of a dedicated primary."""
+
+
+class OnDemandPeer(Peer):
+    """A peer that is silent only while a reply is due. Time without messages does not count."""
+
+    def __init__(self, peer_id: str, member: Member | None, place: Bookmark, now: float) -> None:
+        super().__init__(peer_id, member, place, now)
+        self._due_since = now
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a reply or a connection is due."""
+        return self._due_since < math.inf
+
+    def silence(self, now: float) -> float:
+        """See `Peer.silence`."""
+        return max(0.0, now - self._due_since)
+
+    def expect(self, since: float) -> None:
+        """Count the time from `since` as silence, unless the peer has replied after that."""
+        if self.heard_at <= since:
+            self._due_since = min(self._due_since, since)
+
+    def presume_alive(self) -> None:
+        """Forget the silence of a peer that responds to the host, unless a message to it is still unanswered."""
+        if not self._inflight and not self.refuses:
+            self._due_since = math.inf
+
+    def sends(self, number: int, size: int, now: float) -> None:
+        """See `Peer.sends`."""
+        super().sends(number, size, now)
+        self._due_since = min(self._due_since, now)
+
+    def acknowledge(
+        self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
+    ) -> None:
+        """See `Peer.acknowledge`."""
+        super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
+        self._due_since = now if self._inflight else math.inf
+
+    def heard(self, now: float) -> None:
+        """See `Peer.heard`. Such a reply is no acknowledgement, so the exchange goes on."""
+        super().heard(now)
+        self._due_since = now
+
+
+class _OnDemandVoters(Voters):
+    def _make_peer(self, member: Member, now: float) -> Peer:
+        return OnDemandPeer(super()._make_peer(member, now).id, member, self._window.start, now)
+
+
+class OnDemandLeader(Leader):
+    """A leader that needs `tick` only while `has_work`."""
+
+    def __init__(self, database: str, adopted: Adopted, now: float, bounds: Bounds = GUEST_BOUNDS) -> None:
+        super().__init__(database, adopted, now, bounds)
+        self._renew_at = -math.inf
+
+    def _make_voters(self, members: Members, now: float) -> Voters:
+        return _OnDemandVoters(members, self.peers, self.window, now)
+
+    def _make_replica(self, replica: str, confirmed: Bookmark, now: float) -> Peer:
+        return OnDemandPeer(replica, None, confirmed, now)
+
+    def has_work(self, now: float) -> bool:
+        """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
+        return self.changes_members or any(
+            (peer.refuses and peer.connected) or (peer.answers(now) and self._is_unsettled(peer))
+            for peer in self.peers.values()
+        )
+
+    def renew(self, now: float) -> list[Effect]:
+        """Start a round of heartbeats if the lease has lapsed or is about to."""
+        if now >= self._renew_at:
+            self._renew_at = self.voters.leased_until() - RENEW_SECONDS
+        return self.contact_followers(now) if now >= self._renew_at else []
+
+    def contact_followers(self, now: float) -> list[Effect]:
+        """Send a message to each follower that has not had one recently, and expect the absent ones to connect."""
+        self.expect_absent(now)
+        effects: list[Effect] = []
+        for peer in self.peers.values():
+            if peer.is_stuck(now):
+                effects.append(self._shipping.probe(peer, now))
+            elif peer.member is not None and peer.wants_heartbeat(now):
+                effects.append(self._shipping.heartbeat(peer, now))
+        return effects
+
+    def expect_absent(self, now: float) -> None:
+        """Expect the followers without a connection to connect, because there is something to send to them."""
+        for peer in self.peers.values():
+            if peer.state is State.AWAY and isinstance(peer, OnDemandPeer):
+                peer.expect(now)
+
+    def spread_commit(self, now: float) -> list[Effect]:
+        """Send the commit position to the peers that lack it, without waiting for the next tick."""
+        return [
+            self._shipping.heartbeat(peer, now)
+            for peer in self.peers.values()
+            if peer.state is State.STREAMING and peer.told != self.confirmed
+        ]
+
+    def follower(self, name: str) -> list[OnDemandPeer]:
+        """Return the peers of this follower. It has two incarnations while it rejoins."""
+        return [
+            peer
+            for peer in self.peers.values()
+            if isinstance(peer, OnDemandPeer) and peer.member is not None and peer.member.follower == name
+        ]
+
+    def tick(self, now: float) -> list[Effect]:
+        """See `Leader.tick`. The last tick before an idle period shrinks the window."""
+        effects = super().tick(now)
+        if self.window.size > IDLE_WINDOW_BYTES and not self.has_work(now):
+            self.window.shrink(IDLE_WINDOW_BYTES, self.confirmation.ordinal)
+            effects += self._catching_up.begin_behind_window(now)
+        return effects
+
+    def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
+        return peer.wants_heartbeat(now) and peer.answers(now) and self._is_unsettled(peer)
+
+    def _is_unsettled(self, peer: Peer) -> bool:
+        """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
+        if isinstance(peer, OnDemandPeer) and peer.is_awaited:
+            return True
+        return peer.connected and (
+            peer.state is not State.STREAMING or peer.told != self.confirmed or peer.low
+        )
