@@ -14,8 +14,12 @@ from raylite.actors.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Answering, Connection
 from raylite.policies import limits
+from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import primary_name
+
+GUEST_REDIAL = Backoff(0.1, 5.0)
+"""Each attempt may ask the registry where the primary is, and hundreds of guests lose their primaries together."""
 
 
 class Following:
@@ -27,14 +31,21 @@ class Following:
         self.log = log
         self._service, self._database, self._copy, self._shown = service, database, copy, shown
         self._heard_at: float | None = None
+        self._on_demand = False
         self._link = Link(
             service,
             primary_name(database),
             on_up=self._follow,
             on_down=lambda: None,
             handler=self._stream,
+            backoff=GUEST_REDIAL if service.hosting else None,
         )
-        service.hold(self._keep_watch())
+        if service.hosting is None:  # clients never read a guest's file, and the registry supervises hosts
+            service.hold(self._keep_watch())
+
+    def close(self) -> None:
+        """End the stream and stop dialling."""
+        self._link.close()
 
     @property
     def connection(self) -> Connection | None:
@@ -56,9 +67,12 @@ class Following:
 
         While the disk is full appends are not answered, and come again; that the copy has diverged is said once.
         """
+        if self._service.is_fenced:
+            raise Unreachable(self._service.name, "the replica has stopped")
         self._heard_at = boottime()
         match payload:
             case m.Append():
+                self._on_demand = payload.on_demand
                 if payload.newest is not None:
                     self._copy.must_show(payload.newest)
                 if self._copy.full is not None:
@@ -80,6 +94,7 @@ class Following:
                 answer = effect.message
             elif isinstance(effect, core.Rebuild):
                 self._rebuild(effect.reason)
+                return None
             else:
                 changes.append(effect)
         if not changes:
@@ -111,6 +126,8 @@ class Following:
         self, changes: Sequence[Change], answer: Payload | None, error: BaseException | None
     ) -> Payload | None:
         """The file has it: readers see what was published. Without room nothing is answered."""
+        if self._service.is_fenced:
+            return None
         if isinstance(error, StorageFull):
             self._service.hold(self._wait_for_space(error))
             return None
@@ -136,9 +153,11 @@ class Following:
             self.log.step_back(await self._copy.take_back())
         except Corrupt as damage:
             self._lose(damage)
-            raise
+            return
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._copy.resume()
+        if self._on_demand and self.connection is not None:  # such a primary stops probing a silent replica
+            self.connection.close("the replica asks for the log again after its disk was full")
 
     def _lose(self, error: BaseException) -> None:
         """The log counts as written what the file does not hold: only a new start is true."""
@@ -158,6 +177,8 @@ class Following:
         while True:
             self._copy.lives()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)
-            if self._heard_at is not None and boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
+            if self._on_demand or self._heard_at is None:
+                continue
+            if boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
                 self._heard_at = boottime()
                 await self._service.around.report_missing(self._database)

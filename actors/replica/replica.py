@@ -22,6 +22,7 @@ from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.service import Hosting, Service, Surroundings
+from raylite.actors.shutdown import Shutdown
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.read_pool import Found
 from raylite.actors.sqlite.request import Request
@@ -66,7 +67,15 @@ class Replica(Service):
         self._exports: Exports | None = None
         self._past: ReplicaPast | None = None
         self.idleness = IdleTimer()
+        self._decided, self._shutdown = asyncio.Event(), Shutdown()
         self.hold(self._start())
+
+    async def up(self) -> None:
+        """Return once a guest's copy is open or has failed, or after a while. A host paces its guests by this."""
+        if self.hosting is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limits.START_SECONDS):
+                    await self._decided.wait()
 
     async def _start(self) -> None:
         config = self.config
@@ -76,7 +85,9 @@ class Replica(Service):
         if self.settings.cold:
             self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
-        self._following = Following(self, config.database, log, self._copy, self._shown)
+        if not self.is_fenced:
+            self._following = Following(self, config.database, log, self._copy, self._shown)
+        self._decided.set()
 
     async def _check_history(self, place: Bookmark) -> Bookmark | None:
         """See `CheckHistory`. Without an answer the replica trusts cold storage, so that a cut-off region can read."""
@@ -96,12 +107,17 @@ class Replica(Service):
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Queries; the stream arrives over the connection that this replica dialled."""
+        self._check_running()
         self.idleness.end()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             return self._read(payload) or self._query(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
             return self._exports.answer(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
+
+    def _check_running(self) -> None:
+        if self.is_fenced:
+            raise Unreachable(self.name, "the replica has stopped")
 
     def _read(
         self, query: Query, waited: float = 0.0
@@ -110,6 +126,7 @@ class Replica(Service):
 
         waited: seconds since the query came.
         """
+        self._check_running()
         following = self._following
         if following is None or not self._copy.serves or query.primary or query.at or query.transaction:
             return None
@@ -132,6 +149,7 @@ class Replica(Service):
         try:
             with self.idleness.ended(query):
                 execution, mark = found or await self._reads.run(self._copy.reads, request)
+            self._check_running()
             if isinstance(execution.error, Corrupt):
                 return await self._replace_copy(query, request.deadline, execution.error)
             if execution.forward:
@@ -161,7 +179,7 @@ class Replica(Service):
     async def _replace_copy(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
         """The primary's answer; unless that is damaged as well, this actor's next process begins with an empty copy."""
         answer = await self._forward(query, deadline)
-        if not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
+        if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
             self._copy.forget()
             self.around.crash(error)
         return answer
@@ -172,6 +190,7 @@ class Replica(Service):
             raise Unreachable(
                 self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
             )
+        self._check_running()
         return Taken(*await self._copy.snapshot())
 
     async def _has_reached(self, text: str) -> bool:
@@ -212,8 +231,25 @@ class Replica(Service):
         """The newest entry that readers see, or None while the replica cannot serve reads."""
         return self._shown.place if self._copy.serves else None
 
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory of the history. A replica keeps no window and no idempotency keys."""
+        return self._following.log.history.memory_bytes if self._following else 0
+
+    def fence(self) -> None:
+        """See `Service.fence`. The replica serves no more reads and applies no more entries."""
+        self._copy.closing = True
+        self._decided.set()
+        if self._following is not None:
+            self._following.close()
+        super().fence()
+
     async def stop(self) -> None:
-        """Ends service, then closes the copy."""
+        """Fence the replica, close its copy and unlock its directory, in that order."""
+        self.fence()
+        await self._shutdown.run(self._close)
+
+    async def _close(self) -> None:
         await super().stop()
         if self._exports is not None:
             await self._exports.stop()
