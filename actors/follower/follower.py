@@ -40,6 +40,8 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings
 
 _FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
+_FORMER_PAUSE_SECONDS = 0.25
+"""Pause between two requests about unled logs, so that many such logs do not load the registry."""
 TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -61,7 +63,7 @@ class Follower(Service):
         self._logs: StoredLogs | None = None
         self._unopened: Error | None = None
         self._tried = asyncio.Event()
-        self._look_at, self._looks, self._unseen = 0.0, False, ""
+        self._look_at, self._looking, self._unseen = 0.0, asyncio.Lock(), ""
         self.hold(self._open())
 
     async def endpoint(self) -> Endpoint:
@@ -75,6 +77,8 @@ class Follower(Service):
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Relay messages, in order; raises `Unreachable` until its journal is open, `StorageFull` if that is why."""
+        if self.is_fenced:
+            raise Unreachable(self.name, "the follower has stopped")
         if self._logs is None:
             raise self._unopened or Unreachable(self.name, "the follower has not opened its journal yet")
         if isinstance(payload, m.Check):
@@ -92,13 +96,20 @@ class Follower(Service):
     async def _trim(self, logs: StoredLogs, payload: m.Trim) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         if boottime() >= self._look_at:
-            if self._looks:  # it hangs, maybe, and every look takes a thread that reads need
-                raise Unreachable(self.name, "the follower is still checking its access to cold storage")
-            self._looks = True
+            # One check at a time, because it may hang. The others wait: a hibernating primary sends its trim once.
             try:
-                await self._look(payload.database)
+                async with asyncio.timeout(limits.LOG_READ_SECONDS):
+                    await self._looking.acquire()
+            except TimeoutError:
+                reason = "the follower is still checking its access to cold storage"
+                raise Unreachable(self.name, reason) from None
+            try:
+                if boottime() >= self._look_at:
+                    await self._look(payload.database)
             finally:
-                self._looks = False
+                self._looking.release()
+        if self.is_fenced:
+            raise Unreachable(self.name, "the follower has stopped")
         return await _answered(logs.receive(payload))
 
     async def _look(self, database: str) -> None:
@@ -198,18 +209,20 @@ class Follower(Service):
 
         No primary compacts these logs, so they would pin all later segments until the disk is full.
         """
-        seconds, left = limits.FORMER_SECONDS, False
+        seconds = limits.FORMER_SECONDS
         while True:
-            await asyncio.sleep(0.0 if left else seconds / 4)
-            asked, left = logs.unled(boottime(), seconds)[: limits.FORMER_DATABASES], False
-            if not asked or self._unseen:  # without cold storage members trim nothing either
-                continue
-            with suppress(Error):  # it asks again
-                others = await self.around.registrar.held_by_others(self.name, asked)
-                histories = {one: await asyncio.to_thread(self._archived_history, one) for one in others}
-                for database in set(others).intersection(logs.unled(boottime(), seconds)):
-                    logs.leave(database, histories[database])
-                    left = True
+            await asyncio.sleep(seconds / 4)
+            unled = logs.unled(boottime(), seconds)
+            for start in range(0, len(unled), limits.FORMER_DATABASES):
+                if self._unseen:  # without cold storage members trim nothing either
+                    break
+                asked = unled[start : start + limits.FORMER_DATABASES]
+                with suppress(Error):  # the next round asks again
+                    for database in await self.around.registrar.held_by_others(self.name, asked):
+                        history = await asyncio.to_thread(self._archived_history, database)
+                        if logs.is_unled(database, boottime(), seconds):
+                            logs.leave(database, history)
+                await asyncio.sleep(_FORMER_PAUSE_SECONDS)
 
     def _archived_history(self, database: str) -> History | None:
         return history_of(open_archive(self.settings.cold, self.settings.system_id, database))

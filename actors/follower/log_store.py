@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain, repeat
 from typing import cast
 
 import msgspec
@@ -36,6 +37,7 @@ from raylite.policies.errors import (
     Error,
     StorageFailed,
     StorageFull,
+    Unreachable,
 )
 
 Crash = Callable[[BaseException], None]
@@ -50,6 +52,8 @@ class StoredLogs:
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
+    Most logs are empty and have no leader, so periodic work uses subsets of `_logs`: `_filled` has every log with
+    pieces, `_led` every log that expects heartbeats, and `_damaged` the logs that were given up.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
@@ -67,7 +71,8 @@ class StoredLogs:
     ) -> None:
         """Whatever the journal recovered is durable."""
         self.full: Error | None = None
-        self.journal, self._hold, self._crash, self._cork = journal, hold, crash, cork
+        self.journal, self._hold, self._on_failure, self._cork = journal, hold, crash, cork
+        self._failure: BaseException | None = None
         self._lease_seconds = lease_seconds
         self._logs = {
             database: core.FollowerLog(
@@ -85,6 +90,9 @@ class StoredLogs:
         }
         self._deleted = {one: keep_deleted(one) for one, found in journal.recovered.items() if found.dropped}
         journal.recovered.clear()
+        self._filled = {name: log for name, log in self._logs.items() if log.held.oldest is not None}
+        self._damaged = {name: log for name, log in self._logs.items() if log.gave_up}
+        self._led: dict[str, core.FollowerLog] = {}
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
         self._replies: list[tuple[Later[Payload], Payload]] = []
@@ -107,11 +115,12 @@ class StoredLogs:
     @property
     def damaged(self) -> list[str]:
         """Databases whose logs were damaged and are given up, by id."""
-        return [database for database, log in self._logs.items() if log.gave_up]
+        return [*self._damaged]
 
     def missed(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
-        return [name for name, log in self._logs.items() if log.missed_seconds(now) >= seconds]
+        self._led = {name: log for name, log in self._led.items() if log.expects_heartbeats}
+        return [name for name, log in self._led.items() if log.missed_seconds(now) >= seconds]
 
     def unled(self, now: float, seconds: float) -> list[str]:
         """Return the ids of databases that pin old segments and have had no leader for `seconds`.
@@ -120,7 +129,7 @@ class StoredLogs:
         """
         older = [
             (segment, database)
-            for database, log in self._logs.items()
+            for database, log in (self._filled | self._damaged).items()
             if (segment := 0 if log.gave_up else log.held.oldest) is not None
             and log.unled_seconds(now) >= seconds
             and database not in self.conflicts
@@ -141,11 +150,26 @@ class StoredLogs:
 
     def check(self, payload: m.Check) -> m.Lacking:
         """Which of these databases have no log here, or another incarnation's; this takes no disk."""
-        held = {name: log.incarnation for name, log in self._logs.items() if not log.gave_up}
-        return m.Lacking("", tuple(name for name, one in payload.holdings if held.get(name) != one))
+        positions = chain(payload.confirmed, repeat(None))
+        lacking = (
+            name
+            for (name, incarnation), confirmed in zip(payload.holdings, positions, strict=False)
+            if (log := self._logs.get(name)) is None
+            or log.gave_up
+            or log.incarnation != incarnation
+            or confirmed not in (None, log.confirmed)
+        )
+        return m.Lacking("", tuple(lacking))
+
+    def is_unled(self, database: str, now: float, seconds: float) -> bool:
+        """Return whether the database has a log here that has had no leader for `seconds`."""
+        log = self._logs.get(database)
+        return log is not None and log.unled_seconds(now) >= seconds
 
     def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
         """Handle a replication message. The reply is sent after the sync. Raises `StorageFailed`."""
+        if self._failure is not None:
+            raise Unreachable("the follower", "its journal has failed")
         log = self._logs.get(payload.database)
         reply: Later[Payload] = Later(loop=self._loop)
         if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
@@ -166,7 +190,9 @@ class StoredLogs:
             else:
                 log.has_room, log.wall_us = self.journal.has_room, wall_us()
                 self._carry_out(log, log.receive(payload, reply, boottime()))
-                if isinstance(payload, m.Promise) and log.waits:
+                if isinstance(payload, m.Append) and not payload.on_demand:
+                    self._led[log.database] = log
+                elif isinstance(payload, m.Promise) and log.waits:
                     self._waiting.add(log.database)
         except StorageFull as error:
             self.full = error
@@ -184,6 +210,8 @@ class StoredLogs:
 
     def tick(self, now: float) -> None:
         """Answers promises that waited for a lease, and keeps the journal tidy; raises `StorageFailed`."""
+        if self._failure is not None:
+            return
         for database in sorted(self._waiting):
             log = self._logs[database]
             with suppress(StorageFull):  # it waits on
@@ -197,7 +225,7 @@ class StoredLogs:
         self._wrote = False
         if self.journal.newest > self._reached:
             self._reached = self.journal.newest
-            for log in self._logs.values():
+            for log in self._filled.values():
                 log.held.forget(self._reached - limits.JOURNAL_INDEXED_SEGMENTS + 1)
         if self.journal.has_room or now >= self._prepare_at:
             self.journal.prepare()
@@ -209,7 +237,8 @@ class StoredLogs:
 
     def _discard(self) -> None:
         """Delete the segments that no log needs."""
-        first = first_needed(self._logs.values(), self.journal.newest)
+        self._filled = {name: log for name, log in self._filled.items() if log.held.oldest is not None}
+        first = first_needed(self._filled.values(), self.journal.newest)
         if first > self.journal.oldest:
             if self.journal.unsynced:
                 self.journal.sync()  # it must not say more than the segments that are left
@@ -228,6 +257,7 @@ class StoredLogs:
         incarnation = token_hex(8)
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
+        self._unlist(database)
         held = HeldLog(LogIndex(origin(database), None), joined_in=location.segment)
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
@@ -250,6 +280,7 @@ class StoredLogs:
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StorePiece):
                     log.held.index.locations.append(location)
+                    self._filled[log.database] = log
                 elif isinstance(record.change, StoreBase):
                     log.held.begins_in, self._trimmed = location.segment, True
                 elif isinstance(record.change, StoreDropped | StoreGaveUp):
@@ -264,12 +295,24 @@ class StoredLogs:
                 self._hold(self._search(log, effect))
 
     def _let_go(self, log: core.FollowerLog) -> None:
-        """Replace the log of a deleted database with a tombstone."""
-        if log.dropped:
+        """Replace the log of a deleted database with a tombstone, or list a damaged log."""
+        if not log.dropped:
+            self._damaged[log.database] = log
+        else:
+            self._unlist(log.database)
             del self._logs[log.database]
             self.conflicts.pop(log.database, None)
             self._waiting.discard(log.database)
             self._deleted[log.database] = keep_deleted(log.database)
+
+    def _unlist(self, database: str) -> None:
+        for subset in (self._filled, self._led, self._damaged):
+            subset.pop(database, None)
+
+    def _crash(self, error: BaseException) -> None:
+        """End the follower. Under `raylite.local()` this returns, and nothing may be acknowledged afterwards."""
+        self._failure = error
+        self._on_failure(error)
 
     def _answer(self, reply: Later[Payload], message: Payload) -> None:
         """Queue a reply for the sync at the end of this iteration of the event loop."""
@@ -281,6 +324,8 @@ class StoredLogs:
     def _commit(self) -> None:
         """Sync the journal and send the queued replies. If the sync fails, crash without replying."""
         replies, self._replies, self._committing = self._replies, [], False
+        if self._failure is not None:
+            return
         try:
             if self.journal.unsynced:
                 self.journal.sync()
