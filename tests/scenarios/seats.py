@@ -21,7 +21,7 @@ Effect = follower.Effect | replica.Effect | primary.Effect
 GIVEN = {
     "at": "0/0", "confirmed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
     "jitter": "0", "window": "800", "append": "800", "inflight": "800", "ahead": "0",
-    "wrote": "no", "mark": "0/0", "until": "5", "since": "no", "recovered": "no",
+    "wrote": "no", "mark": "0/0", "until": "5", "since": "no", "recovered": "no", "on_demand": "no",
 }  # fmt: skip
 
 
@@ -49,7 +49,13 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
             bounds = Bounds(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
             jitter = float(given["jitter"])
             reign = primary.PrimaryCore(
-                DATABASE, name, members, given["directory"], jitter=jitter, bounds=bounds
+                DATABASE,
+                name,
+                members,
+                given["directory"],
+                jitter=jitter,
+                bounds=bounds,
+                on_demand=given["on_demand"] == "yes",
             )
             if kind == "leader":
                 adopted = Adopted(epoch, at, confirmed, members.current[0], members, (), 0)
@@ -118,9 +124,8 @@ def _of_queries(
         case "finished", [token]:
             mark, deadline = entries.places[given["mark"]], now + float(given["until"])
             since = now if given["since"] == "yes" else None
-            return queries_of(core).finished(
-                Waiting(token, mark, given["wrote"] == "yes", deadline, since), now
-            )
+            queries_of(core)
+            return core.finished(Waiting(token, mark, given["wrote"] == "yes", deadline, since), now)
         case "stop", []:
             return core.stop()
         case _:

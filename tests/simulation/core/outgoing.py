@@ -189,6 +189,7 @@ class Outgoing:
             effect.confirmed,
             1,
             () if member else self._epochs(effect.peer),
+            on_demand=self._primary.core.on_demand,
         )
         if member is not None:
             self._post(member, message, partial(self._received, effect.peer))

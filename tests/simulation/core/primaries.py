@@ -64,6 +64,7 @@ class Primary(Process):
             directory.id,
             jitter=self.world.random.random(),
             bounds=around.bounds,
+            on_demand=around.on_demand,
         )
         self.pages: State = {}
         self.keys = directory.file.keys
@@ -90,9 +91,12 @@ class Primary(Process):
 
     def query(self, request: Request) -> None:
         """Runs a query on the database thread, if this is the primary."""
+        if request.operation.kind is not Kind.WRITE:
+            self.carry_out(self.core.renew(self.now()))
         try:
             queries_of(self.core).admit(request.bookmark, self.now())
         except Error as error:
+            self.carry_out(self.core.resume(self.now()))
             request.reply(error)
             return
         full = queries_of(self.core).refusal_of_writes(self.now())
@@ -128,7 +132,7 @@ class Primary(Process):
 
     def finish(self, waiting: Waiting, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
-        self.carry_out(queries_of(self.core).finished(waiting, self.now()))
+        self.carry_out(self.core.finished(waiting, self.now()))
 
     def _respond(self, effect: Respond) -> None:
         token, answer = cast("tuple[int, Answer]", effect.token)
@@ -205,7 +209,8 @@ class Primary(Process):
 
     def _tick(self) -> None:
         self.outgoing.link(self.core.contacts)
-        self.carry_out(self.core.tick(self.now()))
+        if self.core.has_work(self.now()):
+            self.carry_out(self.core.tick(self.now()))
         self._check_deadlines()
         self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
 
