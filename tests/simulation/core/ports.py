@@ -29,6 +29,7 @@ class Surroundings(Protocol):
     bounds: Bounds
     database: str
     wall_clocks: bool
+    on_demand: bool
 
     def follower(self, name: str) -> FollowerProcess:
         """The newest process of this follower, dead or alive."""

@@ -1,0 +1,258 @@
+"""Hosted primaries without heartbeats, in hosts that the tests assign them to without the registry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any
+
+import pytest
+from tests.simulation.system.helpers import played
+from tests.simulation.system.system import Around, System
+
+from raylite.actors.core import messages as m
+from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
+from raylite.actors.follower.log_store import StoredLogs
+from raylite.actors.host import followers
+from raylite.actors.host.host import Host
+from raylite.actors.stream.codec import decode_payload, encode_payload
+from raylite.policies import limits
+from raylite.policies.hosting import Assignments
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement
+from raylite.policies.quorum import Member, Members
+from raylite.policies.system import PrimaryConfig, copy_directory, follower_name
+
+HOST, OTHER = "host:enam:90", "host:enam:91"
+
+
+class World:
+    """Two hosts on the node without a member. `seen` has the messages that followers got about the guests."""
+
+    def __init__(self, system: System) -> None:
+        self.system, self.around = system, system.driver("tester", "enam").around
+        self.configs: dict[str, PrimaryConfig] = {}
+        self.seen: list[tuple[StoredLogs, Any]] = []
+        self.reported: list[str] = []
+        self._versions = count(1)
+        for name in (HOST, OTHER):
+            system.begin(
+                name,
+                lambda node, around, name=name: Host(name, "enam", system.settings_on(node), around, 1 << 20),
+                system.nodes["node-5"],
+            )
+        receive = StoredLogs.receive
+
+        def record(logs: StoredLogs, payload: Any) -> Any:
+            if payload.database in {one.database_id for one in self.configs.values()}:
+                self.seen.append((logs, payload))
+            return receive(logs, payload)
+
+        async def report_silent(_: Around, database_ids: list[str]) -> list[str]:
+            self.reported += database_ids
+            return []
+
+        StoredLogs.receive, Around.report_silent = record, report_silent  # each scenario has its own process
+
+    async def create(self, name: str) -> None:
+        database_id, members = f"{len(self.configs) + 1:032x}", []
+        for follower in map(follower_name, range(5)):
+            joined = await self.system.told(self.around, follower, m.Join(database_id))
+            members.append(Member(follower, joined.incarnation))
+        founded = Members(tuple(members))
+        for one in members:
+            await self.system.told(self.around, one.follower, m.Found(database_id, one.incarnation, founded))
+        directory = copy_directory(database_id, "primary")
+        self.configs[name] = PrimaryConfig(database_id, name, founded, "enam", directory)
+        await self.open(name)
+        await self.rows(name, "CREATE TABLE t (n)")
+
+    async def open(self, name: str, host: str = HOST) -> None:
+        await self.call(host, "assign", Assignments(next(self._versions), (self.configs[name],)))
+        await self.call(host, "call_guest", f"primary:{name}", "up")
+
+    async def close(self, name: str) -> None:
+        await self.call(HOST, "assign", Assignments(next(self._versions), close=(f"primary:{name}",)))
+
+    async def call(self, host: str, method: str, *arguments: object) -> Any:
+        return await self.around.call_process(host, method, *arguments, seconds=60.0)
+
+    async def ask(self, name: str, sql: str, host: str = HOST) -> Any:
+        is_read = sql.startswith("SELECT")
+        query = Query(
+            self.configs[name].database_id, Mode.RUN, (Statement(sql),), "", 9.0, expect_read=is_read
+        )
+        return decode_payload(
+            await self.call(host, "call_guest", f"primary:{name}", "ask", encode_payload(query))
+        )
+
+    async def rows(self, name: str, sql: str = "SELECT n FROM t", host: str = HOST) -> Any:
+        answer = await self.ask(name, sql, host)
+        assert isinstance(answer, Answer), answer
+        return answer
+
+    def primary(self, name: str) -> Any:
+        return self.system.actors[HOST].service.find_guest(f"primary:{name}")
+
+    def log(self, number: int, name: str) -> Any:
+        logs = self.system.actors[follower_name(number)].service._logs
+        return logs._logs.get(self.configs[name].database_id) if logs else None
+
+    async def rest(self, seconds: float = 6.0) -> None:
+        await asyncio.sleep(seconds)
+        self.seen.clear()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.2)
+
+
+def hosted(use: Callable[[World], Awaitable[None]], *, cold: bool = False) -> None:
+    async def scenario(system: System) -> None:
+        world = World(system)
+        await world.create("shop")
+        await use(world)
+        assert not system.crashes
+
+    played(scenario, cold=cold)
+
+
+def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
+    async def use(world: World) -> None:
+        await world.rows("shop", "INSERT INTO t VALUES (zeroblob(200000))")
+        await world.rest(2.0)
+        primary = world.primary("shop")
+        assert all(world.log(one, "shop").confirmed == primary.position for one in range(5))
+        await asyncio.sleep(10)
+        status = await world.call(HOST, "call_guest", "primary:shop", "status")
+        await asyncio.sleep(1)
+        assert (status.answering, status.problems) == (5, ())
+        assert primary.relay.is_idle
+        assert primary.relay.core.leader.window.size <= IDLE_WINDOW_BYTES
+        assert not world.seen
+        assert primary.config.database_id not in world.reported
+        await world.rows("shop")
+        await asyncio.sleep(2)
+        assert Counter(type(one) for _, one in world.seen) == {m.Append: 5}
+        assert len(await world.call(HOST, "call_guest", "primary:shop", "current_members")) == 5
+
+    hosted(use)
+
+
+def test_continuous_reads_keep_the_lease() -> None:
+    async def use(world: World) -> None:
+        for _ in range(10):
+            await asyncio.sleep(0.5)
+            assert world.primary("shop").relay.core.leader.may_answer(world.system.loop.time())
+            await world.rows("shop")
+
+    hosted(use)
+
+
+def test_superseded_idle_primary_serves_no_stale_read() -> None:
+    async def use(world: World) -> None:
+        await world.rest(3.0)
+        await world.open("shop", OTHER)
+        await world.rows("shop", "INSERT INTO t VALUES (1)", OTHER)
+        assert isinstance(await world.ask("shop", "SELECT n FROM t"), Failure)
+
+    hosted(use)
+
+
+def test_returning_follower_resumes_only_the_databases_that_it_lacks() -> None:
+    async def use(world: World) -> None:
+        await world.create("other")
+        await world.rest(3.0)
+        world.system.power_off("node-4")
+        await world.rows("shop", "INSERT INTO t VALUES (1)")
+        await world.rest()
+        assert world.primary("shop").relay.is_idle
+        assert (await world.call(HOST, "report", 0.0)).silent_followers == ("follower:4",)
+        assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
+        world.system.power_on("node-4")
+        await until(lambda: world.seen)
+        await asyncio.sleep(3)
+        assert world.log(4, "shop").confirmed == world.primary("shop").position
+        assert {one.database for _, one in world.seen} == {world.configs["shop"].database_id}
+        assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 5
+
+    hosted(use)
+
+
+def test_idle_primary_serves_after_all_followers_restarted() -> None:
+    async def use(world: World) -> None:
+        await world.rest(3.0)
+        for number in range(5):
+            world.system.kill(follower_name(number))
+        await world.rest(8.0)
+        await world.rows("shop")
+        await world.rows("shop", "INSERT INTO t VALUES (1)")
+
+    hosted(use)
+
+
+def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
+    async def use(world: World) -> None:
+        await world.rest(3.0)
+        world.system.lose_disk("node-4")
+        core = world.primary("shop").relay.core
+        await until(lambda: core.members != world.configs["shop"].members and not core.leader.heals)
+        assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
+
+    hosted(use)
+
+
+def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
+    async def use(world: World) -> None:
+
+        async def substitute(*_: object) -> str:
+            return "follower:5"
+
+        limits.FOLLOWER_GONE_SECONDS, followers.CHECK_SECONDS = 8.0, 5.0
+        type(world.primary("shop").registrar()).substitute = substitute
+        await world.rest(3.0)
+        world.system.power_off("node-4")
+        core = world.primary("shop").relay.core
+        await until(lambda: core.members.current[4].follower == "follower:5")
+
+    hosted(use)
+
+
+def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
+    async def use(world: World) -> None:
+        database_id = world.configs["shop"].database_id
+        await world.rest(3.0)
+        world.system.kill("follower:4")
+        await world.rest(5.0)
+        position = world.primary("shop").position
+        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 1.0, True)
+        directory = world.primary("shop")._directory
+        assert directory.read_record().certain == position
+        await world.close("shop")
+        await world.rest(3.0)
+        assert all(world.log(one, "shop").base == position for one in range(5))
+        await world.open("shop")
+        assert sum(isinstance(one, m.Promise) for _, one in world.seen) <= 5
+        appends = [(name, one) for name, one in world.seen if isinstance(one, m.Append)]
+        assert sum(bool(first.pieces) for first in dict(reversed(appends)).values()) >= 3
+
+    hosted(use, cold=True)
+
+
+@pytest.mark.parametrize("seconds", [0.0, 0.004, 1.0])
+def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
+    async def use(world: World) -> None:
+        await world.close("shop")
+        await world.call(HOST, "assign", Assignments(50, (world.configs["shop"],)))
+        await asyncio.sleep(seconds)
+        stops = [world.call(HOST, "call_guest", "primary:shop", "stop") for _ in range(3)]
+        await asyncio.gather(*stops)
+        began = world.system.loop.time()
+        await world.open("shop", OTHER)
+        await world.rows("shop", host=OTHER)
+        assert world.system.loop.time() - began < 1.5
+
+    hosted(use)
