@@ -345,6 +345,7 @@ class Primary(PastMethods, Service):
                 self._directory.path,
                 self.place("past"),
                 self._time_us,
+                defer=self.hosting is not None,
             )
         damaged = partial(self._damaged, generation)
         self._dispatcher = Dispatcher(
@@ -495,6 +496,8 @@ class Primary(PastMethods, Service):
             self.relay.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
+        if self.archiving is not None:
+            self.archiving.fence()
         super().fence()
 
     async def stop(self) -> None:
