@@ -37,7 +37,6 @@ from raylite.policies.errors import (
     Error,
     StorageFailed,
     StorageFull,
-    Unreachable,
 )
 
 Crash = Callable[[BaseException], None]
@@ -72,7 +71,7 @@ class StoredLogs:
         """Whatever the journal recovered is durable."""
         self.full: Error | None = None
         self.journal, self._hold, self._on_failure, self._cork = journal, hold, crash, cork
-        self._failure: BaseException | None = None
+        self._failure: Error | None = None
         self._lease_seconds = lease_seconds
         self._logs = {
             database: core.FollowerLog(
@@ -169,7 +168,7 @@ class StoredLogs:
     def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
         """Handle a replication message. The reply is sent after the sync. Raises `StorageFailed`."""
         if self._failure is not None:
-            raise Unreachable("the follower", "its journal has failed")
+            raise self._failure
         log = self._logs.get(payload.database)
         reply: Later[Payload] = Later(loop=self._loop)
         if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
@@ -309,7 +308,7 @@ class StoredLogs:
         for subset in (self._filled, self._led, self._damaged):
             subset.pop(database, None)
 
-    def _crash(self, error: BaseException) -> None:
+    def _crash(self, error: Error) -> None:
         """End the follower. Under `raylite.local()` this returns, and nothing may be acknowledged afterwards."""
         self._failure = error
         self._on_failure(error)
