@@ -12,6 +12,8 @@ cancelled_queries: Final[dict[int, None]] = {}
 
 def cancel(number: int) -> None:
     """Cancel the query with this number, whether it is running or has yet to start."""
+    if not number:  # 0 stands for every query without a number, of all databases
+        return
     cancelled_queries[number] = None
     if len(cancelled_queries) > limits.CANCELLED_QUERIES:
         del cancelled_queries[next(iter(cancelled_queries))]
