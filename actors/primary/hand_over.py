@@ -30,12 +30,17 @@ class HandOver:
 
     def put(self, made: Sequence[Made]) -> None:
         """New pieces, from the database's thread; it waits here while too much is unconfirmed."""
-        self._made.append(made)
-        self._flow.wait(limits.CONFIRM_SECONDS)
+        if not self._is_closed:
+            self._made.append(made)
+            self._flow.wait(limits.CONFIRM_SECONDS)
 
     def regulate(self, leader: Leader | None) -> None:
         """A script or a large transaction makes pieces faster than a quorum stores them: then its thread waits."""
-        if leader and leader.window.end - leader.confirmation.agreed > limits.UNCONFIRMED_ENTRIES:
+        if (
+            leader
+            and not self._is_closed
+            and leader.window.end - leader.confirmation.agreed > limits.UNCONFIRMED_ENTRIES
+        ):
             self._flow.clear()
         else:
             self._flow.set()
@@ -49,5 +54,6 @@ class HandOver:
             self._take(made)
 
     def close(self) -> None:
-        """Callers were told that nothing was applied, and this process ends: what is made from here on never leaves."""
+        """Callers were told that nothing was applied, and this primary ends: what is made from here on never leaves."""
         self._is_closed = True
+        self._flow.set()  # no confirmation will come, and `stop` waits for the thread

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.sqlite.load import opened
 from raylite.policies.errors import (
     Error,
+    Interrupted,
 )
 
 
@@ -20,16 +22,27 @@ class Replacement:
     def __init__(self, path: Path) -> None:
         """Raises `Unreachable` if the file has gone already."""
         self._source = opened(path)
+        self._in_use = threading.Lock()  # never waited for
+        self._is_closed = False
         self.undo = ""
 
     def close(self) -> None:
-        """Lets go of the file."""
-        self._source.close()
+        """Close the file. If a stopping primary has left `run` behind, `run` closes the file when it ends."""
+        self._is_closed = True
+        if self._in_use.acquire(blocking=False):
+            self._source.close()
 
     def run(self, file: PrimaryFile, _seconds: float, refusal: Error | None) -> Ran:
         """The work; raises the refusal, if there is one, or what `Engine.replace` raises. Nothing is changed then."""
         if refusal is not None:
             raise refusal.with_traceback(None)
-        before, ran = file.replace(self._source)
+        if not self._in_use.acquire(blocking=False):
+            raise Interrupted("the restore")
+        try:
+            before, ran = file.replace(self._source)
+        finally:
+            self._in_use.release()
+            if self._is_closed:
+                self.close()
         self.undo = str(before)
         return ran
