@@ -22,6 +22,7 @@ from raylite.actors.primary.write_request import FileJob, WriteRequest
 from raylite.actors.primary.writer import Writer
 from raylite.actors.service import Service
 from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.job import wait_until
 from raylite.actors.sqlite.read_pool import Counters, ReadPool
 from raylite.actors.sqlite.request import Request, RequestState, Transition
 from raylite.actors.sqlite.workers import Workers
@@ -34,6 +35,7 @@ from raylite.policies.errors import (
     Error,
     NoReply,
     NotAllowed,
+    NotPrimary,
     TransactionLost,
     Unreachable,
 )
@@ -65,6 +67,9 @@ class Dispatcher:
         self._queries: dict[Request, Later[Answer | Failure]] = {}
         self._jobs: dict[Request, asyncio.Future[tuple[Ran, Bookmark]]] = {}
         self._is_stuck = False
+        self._admission = workers.shared.admission if workers.shared else None
+        self._admitted = self._drains = 0
+        self._drained_until = 0.0
         self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
         self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
         self.transactions = Transactions(core.name, self.writer, idleness, config)
@@ -85,7 +90,7 @@ class Dispatcher:
         is_read = query.only_reads or query.expect_read
         if is_read and query.transaction:  # it would stay open on a pooled connection
             raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
-        self._admit(query.bookmark, goes_on=query.step > 0)
+        self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
         response: Later[Answer | Failure] = Later(loop=self._loop)
         if is_read:
@@ -147,7 +152,16 @@ class Dispatcher:
             Whether all ended within `seconds`. If so, the primary admits queries again only after `SETTLED_SECONDS`,
             in case it has not been stopped by then. Otherwise it admits them again at once.
         """
-        return not self.in_flight
+        self._drains += 1
+        try:
+            async with asyncio.timeout(seconds):
+                await wait_until(lambda: not (self._admitted or self.transactions.idle))
+        except TimeoutError:
+            return False
+        finally:
+            self._drains -= 1
+        self._drained_until = boottime() + limits.SETTLED_SECONDS
+        return True
 
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
@@ -167,17 +181,28 @@ class Dispatcher:
         await self.reads.close()
         await self.writer.join()
 
-    def _admit(self, bookmark: str, *, goes_on: bool = False) -> None:
+    def _admit(self, bookmark: str, *, goes_on: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
         self._idleness.add(1)
+        now = boottime()
         try:
-            self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, boottime(), goes_on=goes_on)
+            if (self._drains or now < self._drained_until) and not (goes_on or checks_key):
+                raise NotPrimary(self._name, self._relay.core.epoch)
+            if self._admission is not None and not goes_on:
+                self._admission.check(self._name, self._admitted)
+            self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, now, goes_on=goes_on)
         except Error as error:
             self._served.fail(error)
             self._idleness.add(-1)
             raise
+        self._admitted += 1
+        if self._admission is not None:
+            self._admission.add(1)
 
     def _dismiss(self) -> None:
+        self._admitted -= 1
+        if self._admission is not None:
+            self._admission.add(-1)
         self._idleness.add(-1)
         self._gate.dismissed()
 

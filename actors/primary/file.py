@@ -22,7 +22,7 @@ from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, i
 from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.load import Load, LoadingEngine
-from raylite.actors.sqlite.snapshot import Snapshot, checked
+from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import (
     PAGE_SIZE,
@@ -70,19 +70,21 @@ class PrimaryFile:
         writer: EntryWriter,
         hand_on: Callable[[Sequence[Made]], None],
         config: Config = DEFAULT_CONFIG,
+        *,
+        hosted: bool = False,
     ) -> None:
         """`hand_on` takes every new piece in the log's order, whether or not anyone still waits for its query."""
         self.database = generation.database
         self._generation, self._writer, self._hand_on = generation, writer, hand_on
         self._keys = generation.keys
         self._asked: Sequence[Query] = ()
-        self._snapshots: list[Snapshot] = []
+        self._snapshots = Snapshots()
         path = generation.database
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
         self._pages = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = LoadingEngine.writer(str(path), self._committed, config)
+            self.engine = LoadingEngine.writer(str(path), self._committed, config, hosted=hosted)
         except Error:
             os.close(self._pages)
             raise
@@ -128,7 +130,8 @@ class PrimaryFile:
         before, known = self._writer.tail, list(map(self._known, queries))
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
         try:
-            executions = self.engine.execute_together(self._asked, seconds) if self._asked else []
+            with self.engine.metered():
+                executions = self.engine.execute_together(self._asked, seconds) if self._asked else []
         finally:
             self._asked = ()
         mark = self._writer.tail
@@ -138,7 +141,8 @@ class PrimaryFile:
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
         """Applies a whole file in one transaction, as `run`."""
         before = self._writer.tail
-        return self._ran(self.engine.load(load, seconds, refusal), before)
+        with self.engine.metered():
+            return self._ran(self.engine.load(load, seconds, refusal), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
         """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""
@@ -151,9 +155,7 @@ class PrimaryFile:
         """The state that the database has now, and its bookmark in what a query would give that only reads."""
         first_page = self._wal.first_page() or os.pread(self._pages, PAGE_SIZE, 0)
         ran = Ran(Execution([], False), self._writer.tail, False)
-        snapshot = Snapshot(self.database, first_page, lambda: self._wal.size)
-        self._snapshots = [one for one in self._snapshots if one.is_open] + [snapshot]
-        return snapshot, ran
+        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), ran
 
     def seen(self, deadline: float) -> Bookmark:
         """An entry that covers all that other connections have seen until now. Any thread but this file's may ask.
@@ -180,8 +182,7 @@ class PrimaryFile:
     @property
     def wal_bound(self) -> int:
         """How large the WAL may become: more while a snapshot is copied, for that keeps it from starting anew."""
-        is_held = any(one.is_open for one in self._snapshots)
-        return limits.WAL_SNAPSHOT_BYTES if is_held else limits.WAL_PAUSE_BYTES
+        return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
 
     @property
     def lost_commit(self) -> bool:
@@ -208,8 +209,14 @@ class PrimaryFile:
         """This copy, read whole in one snapshot."""
         return checked(self.engine, actor, region, self._writer.tail)
 
+    def release_memory(self) -> None:
+        """Free the caches and descriptors that an idle database does not need."""
+        self.engine.release_memory()
+        self._wal.release_memory()
+
     def close(self) -> None:
-        """Closes the copy without copying anything into the database file."""
+        """Closes the copy and its snapshots without copying anything into the database file."""
+        self._snapshots.close()
         self._wal.close()
         self.engine.close()
         pages, self._pages = self._pages, -1

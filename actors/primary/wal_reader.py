@@ -140,6 +140,10 @@ class WalReader:
         """The WAL was copied to its end: `size` counts anew from the next commit's place in the file."""
         self.size = 0
 
+    def release_memory(self) -> None:
+        """Drop the cached frames. The descriptor stays open, because other threads may call `read` at any time."""
+        self._recent = Recent(1, b"")
+
     def close(self) -> None:
         """Closes the reader's own descriptor."""
         fd, self._fd = self._fd, -1

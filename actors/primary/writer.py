@@ -19,9 +19,10 @@ from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.write_request import Transaction, WriteRequest
 from raylite.actors.sqlite.execution import Apart
+from raylite.actors.sqlite.job import Job, wait_until
 from raylite.actors.sqlite.request import SEE_QUERIES, Request, RequestQueue, RequestState, Transition
 from raylite.actors.sqlite.watchdog import check_overrun
-from raylite.actors.sqlite.workers import Job, Workers, resolve
+from raylite.actors.sqlite.workers import Workers, resolve
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
 from raylite.policies.query import Mode
@@ -79,13 +80,13 @@ class Owner(Protocol):
         """Return why writes must wait for a checkpoint, if they must."""
 
     def damaged(self, error: Exception) -> None:
-        """End the process, because the file no longer matches the log."""
+        """End the primary, because the file no longer matches the log."""
 
     def stuck(self, error: Error) -> None:
-        """End the process, because a statement cannot be stopped."""
+        """End the primary, because a statement cannot be stopped."""
 
     def crash(self, error: BaseException) -> None:
-        """End the process because of a bug."""
+        """End the primary because of a bug. In a host, this and `damaged` return after `Writer.stop` has run."""
 
 
 class Writer:
@@ -121,6 +122,11 @@ class Writer:
         self._running: Sequence[WriteRequest] | None = None
         self._gathering: asyncio.TimerHandle | None = None
         self._is_scheduling = False
+        self._is_hosted = workers.shared is not None
+        if workers.shared is not None:
+            file.engine.memory = workers.shared.memory
+            workers.on_idle(self._release_memory)
+            workers.note_activity()
 
     @property
     def is_executing(self) -> bool:
@@ -196,11 +202,18 @@ class Writer:
                 future.set_exception(self._closed())
 
     async def join(self) -> None:
-        """Interrupt a running request and wait for the job to end. A stuck statement ends the process."""
-        while self._running is not None:
+        """Interrupt a running request and wait for the job to end. A stuck statement is reported to the owner."""
+
+        def has_ended() -> bool:
             if self._running:  # maintenance is never interrupted
                 self._file.engine.interrupt()
-            await asyncio.sleep(limits.HANDOFF_SECONDS)
+            return self._running is None
+
+        await wait_until(has_ended)
+
+    def _release_memory(self) -> None:
+        if self.state is not WriterState.CLOSED:
+            self._file.release_memory()
 
     # Choosing the next job
 
@@ -292,7 +305,7 @@ class Writer:
             if query.mode is Mode.SETTLE:
                 return file.settle(query)
             ran = file.run(query, deadline - boottime(), refusal)
-            if not inline and ran.execution.error is None:
+            if not (inline or self._is_hosted) and ran.execution.error is None:
                 file.engine.learn_plan(query)
             return ran
 
@@ -301,6 +314,8 @@ class Writer:
 
     def _is_short(self, request: WriteRequest) -> bool:
         """Return whether a request is certain to be short, so that it needs no thread."""
+        if self._is_hosted:  # even a point statement can wait for the disk, and neighbours would wait with it
+            return False
         query, transaction = request.query, request.transaction
         if transaction is None:
             return self._file.engine.is_point_query(query)
@@ -402,6 +417,7 @@ class Writer:
         running = self._running or ()
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
+        self._workers.note_stuck()
         self._owner.stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"

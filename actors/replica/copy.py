@@ -11,6 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from raylite.actors import machine, threads
 from raylite.actors.cold.boot import advance, advance_to, open_archive
@@ -19,8 +20,9 @@ from raylite.actors.core.replica import Publish
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.job import wait_until
 from raylite.actors.sqlite.read_pool import Counters, ReadPool, Sink
-from raylite.actors.sqlite.snapshot import Snapshot, checked
+from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.sqlite.workers import JobQueue, Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
@@ -30,6 +32,9 @@ from raylite.policies.errors import Error, StorageFull, Unreachable
 from raylite.policies.status import CopyCheck
 from raylite.policies.system import Settings
 
+INLINE_BYTES: Final = 64 << 10
+"""The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
+
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
 """Returns the entry to start from instead, if the primary's log lacks this one. A clone may have uploaded it."""
 
@@ -37,8 +42,8 @@ CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
 class ReplicaCopy:
     """Opened once, then written and read at the same time: one thread alone writes the WAL and the WAL-index.
 
-    full: why its disk took no more, None once it does again; closing: nothing that comes now is applied. `_engine`
-    runs integrity checks, and `reads` runs queries.
+    full: why its disk took no more, None once it does again; closing: nothing that comes now is applied. `reads`
+    runs queries.
     """
 
     def __init__(
@@ -53,14 +58,14 @@ class ReplicaCopy:
         self._directory: Directory | None = None
         self._file: ReplicaFile | None = None
         self._applier: Applier | None = None
-        self._engine: Engine | None = None
+        self._snapshots = Snapshots()
         self._reads: ReadPool | None = None
         self._checkpoint_at = 0.0
 
     @property
     def is_open(self) -> bool:
         """Whether it can be read and written."""
-        return self._engine is not None
+        return self._reads is not None and self._file is not None
 
     @property
     def serves(self) -> bool:
@@ -68,7 +73,7 @@ class ReplicaCopy:
 
         One that began empty has caught up with its primary once.
         """
-        return self._engine is not None and self._file is not None and self._file.serves
+        return self._reads is not None and self._file is not None and self._file.serves
 
     def must_show(self, confirmed: Bookmark) -> None:
         """The primary's newest confirmed entry, when it began to send."""
@@ -87,14 +92,9 @@ class ReplicaCopy:
 
     async def open(self, place: Path, check: CheckHistory) -> Bookmark:
         """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
-        directory = self._directory = await threads.run(
-            Directory.claim_or_fresh, place, self._settings.config.lease_seconds, discard=Directory.release
-        )
+        directory = self._directory = await Directory.acquire(place, self._settings.config.lease_seconds)
         file = self._file = await self._open(directory, check)
         self._applier = Applier(file)
-        opening = self._checks.run(partial(Engine.reader, str(file.database), self._settings.config))
-        engine = await threads.join(opening, discard=Engine.close)
-        self._engine = engine
         path, config = str(file.database), self._settings.config
         self._reads = ReadPool(
             self._database, path, config, self._workers, self, self._sink, on_primary=False
@@ -165,7 +165,8 @@ class ReplicaCopy:
     async def snapshot(self) -> tuple[Snapshot, Bookmark]:
         """What readers see now, on the thread that alone changes that: the bookmark is exactly the snapshot's."""
         file = self._file
-        assert file is not None, "an entry is shown only once the copy is open"
+        if file is None or self.closing:
+            raise Unreachable(f"database {self._database!r}", "the replica is stopping")
 
         def taken() -> tuple[Snapshot, Bookmark]:
             snapshot = Snapshot(
@@ -173,7 +174,7 @@ class ReplicaCopy:
                 wal_bytes=lambda: file.held_back_bytes,
                 most_wal_bytes=limits.REPLICA_WAL_BYTES // 2,
             )
-            return snapshot, file.mark
+            return self._snapshots.add(snapshot), file.mark
 
         return await threads.join(self._writer.run(taken), discard=lambda found: found[0].close())
 
@@ -206,9 +207,13 @@ class ReplicaCopy:
         That is done when it returns None; while the thread has something to do, it is one more thing for that. They are
         never refused, for the core's log counts them already; the leader bounds what is on its way.
         """
-        if self._writer:
+        is_hosted = self._workers.shared is not None
+        if self._writer or (is_hosted and not (self._workers.may_block_loop and _is_small(changes))):
             return self._writer.run(partial(self._applying.apply, changes))
+        began = boottime()
         self._applying.apply(changes)
+        if is_hosted:
+            self._workers.blocked_loop(boottime() - began)
         return None
 
     async def take_back(self) -> Bookmark:
@@ -242,26 +247,35 @@ class ReplicaCopy:
 
     def forget(self) -> None:
         """The next process that opens this directory begins with an empty copy."""
-        assert self._file is not None, "only an open copy can diverge"
-        self._file.forget()
+        if self._file is not None:  # otherwise the directory may belong to the next run already
+            self._file.forget()
 
     async def check(self, actor: str, region: str) -> CopyCheck:
         """This copy, read whole; raises `Unreachable` before it is open."""
-        engine, file = self._engine, self._file
-        if engine is None or file is None:
+        file = self._file
+        if file is None or self.closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
-        return await self._checks.run(lambda: checked(engine, actor, region, file.mark))
+
+        def check() -> CopyCheck:
+            with contextlib.closing(Engine.reader(str(file.database), self._settings.config)) as engine:
+                return checked(engine, actor, region, file.mark)
+
+        return await self._checks.run(check)
+
+    def stop_reads(self) -> None:
+        """Reject queued and later reads, and interrupt running reads."""
+        if self._reads is not None:
+            self._reads.stop()
 
     async def close(self) -> None:
         """Closes the copy once the running jobs have ended, then gives the directory up."""
         self.closing = True
         if self._reads is not None:
             await self._reads.close()
-        engine, self._engine = self._engine, None
-        if engine is not None:
-            await self._checks.run(engine.close)
+        await wait_until(lambda: not self._checks)
         file, self._file = self._file, None
         if file is not None:
+            await self._writer.run(self._snapshots.close)
             await self._writer.run(file.close)
         await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)
         if self._directory is not None:
@@ -274,6 +288,11 @@ class ReplicaCopy:
 
 
 Change = core.Write | core.CutTo | core.Publish
+
+
+def _is_small(changes: Sequence[Change]) -> bool:
+    writes = [one for one in changes if isinstance(one, core.Write)]
+    return sum(one.size for write in writes for one in write.pieces) <= INLINE_BYTES
 
 
 class Applier:

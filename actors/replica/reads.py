@@ -13,18 +13,28 @@ from raylite.policies.errors import Error
 
 
 class PendingReads:
-    """The `read_pool.Sink` of a replica. `restart` ends the process."""
+    """The `read_pool.Sink` of a replica. `restart` ends the replica."""
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
         self._restart: Callable[[Error], None] | None = restart
         self._results: dict[Request, asyncio.Future[Found]] = {}
 
     async def run(self, pool: ReadPool, request: Request) -> Found:
-        """Run a read in the pool and return its result."""
+        """Run a read in the pool and return its result. Raises `Overloaded` if the replica's host is full."""
+        if pool.shared is None:
+            return await self._submit(pool, request)
+        pool.shared.admission.check(pool.name, len(self._results))
+        pool.shared.admission.add(1)
+        try:
+            return await self._submit(pool, request)
+        finally:
+            pool.shared.admission.add(-1)
+
+    def _submit(self, pool: ReadPool, request: Request) -> asyncio.Future[Found]:
         result: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
         self._results[request] = result
         pool.submit(request)
-        return await result
+        return result
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Deliver the result at once, because a replica shows only entries that have a quorum."""
@@ -42,7 +52,7 @@ class PendingReads:
             result.set_exception(error)
 
     def stuck(self, error: Error) -> None:
-        """End the process, once."""
+        """End the replica, once."""
         restart, self._restart = self._restart, None
         if restart is not None:
             restart(error)

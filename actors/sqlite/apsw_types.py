@@ -57,8 +57,12 @@ class Connection(Protocol):
         """`Cursor.execute` on a new cursor."""
         ...
 
-    def serialize(self, name: str) -> bytes:
-        """Return all pages of a database, from one snapshot."""
+    def read(self, schema: str, which: int, offset: int, amount: int) -> tuple[bool, bytes]:
+        """Read from the database file (0) or its WAL (1). Return whether all bytes exist, and them, zero-padded."""
+        ...
+
+    def release_memory(self) -> None:
+        """Free the cached pages that are not in use."""
         ...
 
     def backup(

@@ -13,20 +13,23 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
 STATEMENTS_KEPT: Final = 256
+HOSTED_STATEMENTS_KEPT: Final = 48
+"""The statement cache of a connection in a host. A statement takes a few kilobytes, also while the database is idle."""
 _OVERWRITE_PAGES: Final = 256
 _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else None
 """SQLite's REGEXP extension. Its run time is linear in the text for every pattern."""
 
 
-def connect(path: str, flags: int, *, guest: bool = False) -> Connection:
+def connect(path: str, flags: int, *, guest: bool = False, statements: int = STATEMENTS_KEPT) -> Connection:
     """Open a connection with foreign keys, REGEXP and raylite's limits. Closing it does not checkpoint.
 
     Args:
         path: The database file.
         flags: SQLITE_OPEN_* flags.
         guest: True in an application's process, where the connection must not wait for locks.
+        statements: The size of the statement cache.
     """
-    made = apsw.Connection(path, flags, statementcachesize=STATEMENTS_KEPT)
+    made = apsw.Connection(path, flags, statementcachesize=statements)
     if _REGEXP is not None:
         made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
         made.load_extension(str(_REGEXP))

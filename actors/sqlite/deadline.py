@@ -25,6 +25,7 @@ class Deadline:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
         error: Why the query was stopped, if it was.
         check_import: Set during an import. It is polled, and raises to abort the import.
+        pause: Set in a host. The progress handler calls it, and it blocks while the query must wait for its turn.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -34,6 +35,12 @@ class Deadline:
         self.ends_at = math.inf
         self.error: Error | None = None
         self.check_import: Callable[[], None] | None = None
+        self.pause: Callable[[], None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a query is being timed."""
+        return self.ends_at < math.inf
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
@@ -56,6 +63,8 @@ class Deadline:
 
     def should_stop(self, now: float) -> bool:
         """Return whether the running statement must stop, and if so set `error`. For SQLite's progress handler."""
+        if self.pause is not None:
+            self.pause()
         if self._number in cancelled_queries:
             self.error = Cancelled("the query")
             return True

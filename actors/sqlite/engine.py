@@ -13,28 +13,37 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from hashlib import blake2b
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final, Self
 
 import apsw
 
+from raylite.actors.machine import boottime
 from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer, changes_rows, keeps_compiled
 from raylite.actors.sqlite.commits import Commits, OnCommit
-from raylite.actors.sqlite.connection import connect, enforce_foreign_keys, enforces_foreign_keys, immutable
+from raylite.actors.sqlite.connection import (
+    HOSTED_STATEMENTS_KEPT,
+    STATEMENTS_KEPT,
+    connect,
+    enforce_foreign_keys,
+    enforces_foreign_keys,
+    immutable,
+)
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
-from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.digest import digest
+from raylite.actors.sqlite.errors import CAUGHT, is_out_of_memory, translate
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, RELEASE, ROLLBACK_TO, SAVEPOINT, InternalSql
+from raylite.actors.sqlite.memory import ATTEMPTS, HostMemory
 from raylite.actors.sqlite.point_statements import PointStatements
 from raylite.actors.sqlite.pragmas import is_on
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
 from raylite.actors.sqlite.trace import Tracer
-from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
@@ -68,6 +77,7 @@ class Engine:
         under_way: The query of a group commit that is running.
         is_open: Whether an interactive transaction is open.
         on_loop: Whether the next query blocks an event loop.
+        memory: The budgets of the host, if the database runs in one.
     """
 
     def __init__(
@@ -81,20 +91,26 @@ class Engine:
         authoritative: bool = False,
         beside: bool = False,
         guest: bool = False,
+        hosted: bool = False,
     ) -> None:
-        """Use `writer`, `reader`, `beside`, `guest` or `past`."""
+        """Use `writer`, `reader`, `beside`, `guest` or `past`. A `hosted` connection keeps fewer statements."""
         self._path, self._reader, self._authoritative = path, reader, authoritative
         self._beside = beside
         self._counters = (0, 0, 0)
         self.under_way: Query | None = None
         self.is_open = self._has_settings = self._has_written = self._has_savepoint = self.on_loop = False
         self._row_id = 0
+        self.memory: HostMemory | None = None
+        statements = HOSTED_STATEMENTS_KEPT if hosted else STATEMENTS_KEPT
         self._authorizer = Authorizer()
         self._commits = Commits(on_commit)
         if not guest:
             apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
-            self._connection = connect(path, flags, guest=guest)
+            self._connection = connect(path, flags, guest=guest, statements=statements)
+        except (apsw.Error, MemoryError) as error:
+            raise translate(error, path) from error
+        try:
             if not guest:  # a guest forwards queries that need them to its replica
                 add_functions(self._connection)
             self._internal = InternalSql(self._connection, self._authorizer)
@@ -106,6 +122,7 @@ class Engine:
                 config,
                 reader,
                 elsewhere=reader and not authoritative,
+                statements=statements,
             )
             if not guest:
                 self._connection.create_scalar_function("changes", self._trace.changed, 0)
@@ -116,18 +133,26 @@ class Engine:
             self._set_up()
             self._d1_limits = D1Limits(self._connection, self._authorizer, self._internal)
             self._d1_metadata = D1Metadata(self._connection, self._internal)
-        except apsw.Error as error:
+        except (apsw.Error, MemoryError) as error:
+            self._connection.close(True)  # the error's traceback would keep the file open
             raise translate(error, path) from error
 
     @classmethod
-    def writer(cls, path: str, on_commit: OnCommit | None = None, config: Config = DEFAULT_CONFIG) -> Self:
+    def writer(
+        cls,
+        path: str,
+        on_commit: OnCommit | None = None,
+        config: Config = DEFAULT_CONFIG,
+        *,
+        hosted: bool = False,
+    ) -> Self:
         """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
 
         `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the outcomes
         of the committed queries, or no outcomes for a script. A statement that changes nothing does not commit. If
         `on_commit` raises, `execute` raises too and the engine becomes unusable.
         """
-        return cls(path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, reader=False)
+        return cls(path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, reader=False, hosted=hosted)
 
     @classmethod
     def reader(cls, path: str, config: Config = DEFAULT_CONFIG) -> Self:
@@ -168,6 +193,30 @@ class Engine:
             refusal: The error to return if the query would write. Reads still run.
             patience: See `Tracer.start`.
         """
+        if self.memory is None:
+            return self._execute(query, seconds, refusal, patience)
+        ends_at, attempts = boottime() + seconds, 0
+        while True:
+            commits, attempts = self._commits.begun, attempts + 1
+            with self.memory.metered(self._trace.deadline, self._trace.result_limits) as meter:
+                execution = self._execute(query, ends_at - boottime(), refusal, patience)
+            if not is_out_of_memory(execution.error) or attempts == ATTEMPTS:
+                return execution
+            has_lost_transaction = query.step > 0 and not self.is_open
+            if has_lost_transaction or self._commits.begun != commits:
+                return execution
+            if not self.memory.should_retry(meter, ends_at - boottime()):
+                return execution
+            if query.transaction and not query.step:
+                self.roll_back()  # the first query begins the transaction again
+
+    def metered(self) -> AbstractContextManager[object]:
+        """Return a context in which work other than `execute` counts toward the host's budgets."""
+        if self.memory is None:
+            return contextlib.nullcontext()
+        return self.memory.metered(self._trace.deadline, self._trace.result_limits)
+
+    def _execute(self, query: Query, seconds: float, refusal: Error | None, patience: float) -> Execution:
         if self._commits.lost:
             return Execution([], False, self._lost_commit_error())
         try:
@@ -356,13 +405,16 @@ class Engine:
         return [] if found == ["ok"] else found
 
     def digest(self) -> tuple[int, str]:
-        """Return the page count and a digest of all pages of one snapshot. This loads the database into memory."""
-        heap_bytes = apsw.hard_heap_limit(0)
+        """Return the page count and a digest of all pages of one snapshot."""
         try:
-            image = self._connection.serialize("main")
-        finally:
-            apsw.hard_heap_limit(heap_bytes)
-        return len(image) // self._size.page_bytes, blake2b(image, digest_size=16).hexdigest()
+            return digest(self._connection, self._internal, self._size.page_bytes)
+        except apsw.Error as error:
+            raise translate(error, self._path) from error
+
+    def release_memory(self) -> None:
+        """Free the page cache, and close the descriptors that the next commit can open again."""
+        self._connection.release_memory()
+        self._size.close()
 
     def close(self) -> None:
         """Close the connection without a checkpoint, abandoning any running statement. Idempotent."""
@@ -381,7 +433,6 @@ class Engine:
         connection = self._connection
         connection.set_authorizer(self._authorizer)
         self._internal.repeatable("PRAGMA synchronous=OFF")
-        self._internal.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // PAGE_SIZE}")
         self._internal.repeatable(
             "PRAGMA wal_autocheckpoint=0"
         )  # this clears the WAL hook, so it comes first
@@ -393,6 +444,7 @@ class Engine:
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self._path, reason)
         self._size = DatabaseSize(self._path, connection, self._internal, self._reader)
+        self._internal.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}")
         self._commits.noted = self._size.committed
 
     def _new_cursor(self) -> Cursor:

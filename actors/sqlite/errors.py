@@ -30,6 +30,7 @@ _UNREADABLE: Final = frozenset(
 )
 _DISK: Final = (apsw.FullError, apsw.IOError)
 _BUSY: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
+_MEMORY: Final = "the memory that the statement needs"
 
 CAUGHT: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """Everything that a query's own text, values or disk can raise out of APSW; all else is our bug."""
@@ -49,7 +50,7 @@ def translate(error: Exception, path: str) -> Error:
         case apsw.Error():
             return _from_sqlite(error, path)
         case _:
-            return _too_large()
+            return out_of_memory(heap_limit_bytes())
 
 
 def _from_sqlite(error: apsw.Error, path: str) -> Error:
@@ -62,7 +63,7 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     if isinstance(error, _CORRUPT) or code in _UNREADABLE:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
-        return _too_large()
+        return out_of_memory(heap_limit_bytes())
     if isinstance(error, _DISK):
         return StorageFull(f"the database file {path}", f"{message} (SQLite error code {code})")
     if isinstance(error, _BUSY):
@@ -87,13 +88,12 @@ def offset_of(error: apsw.Error) -> int:
     return offset
 
 
-def _too_large() -> LimitExceeded:
-    """Return the out-of-memory error. It is not retried, because the query needs as much on every copy."""
-    size = heap_limit_bytes()
-    return LimitExceeded(
-        "the memory that the statement needs",
-        size,
-        size,
-        "bytes or more",
-        "Process fewer or smaller rows in each statement.",
-    )
+def out_of_memory(limit_bytes: int) -> LimitExceeded:
+    """Return the out-of-memory error. Clients do not retry it, because the query needs as much on every copy."""
+    advice = "Process fewer or smaller rows in each statement."
+    return LimitExceeded(_MEMORY, limit_bytes, limit_bytes, "bytes or more", advice)
+
+
+def is_out_of_memory(error: Error | None) -> bool:
+    """Return whether the error is one of `out_of_memory`."""
+    return isinstance(error, LimitExceeded) and error.what == _MEMORY

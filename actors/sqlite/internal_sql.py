@@ -7,6 +7,7 @@ from typing import Final
 
 import apsw
 
+from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import (
     DEFAULTS,
@@ -14,6 +15,7 @@ from raylite.actors.sqlite.authorizer import (
 )
 
 _ATTEMPTS: Final = 3
+_MEMORY_PAUSE_SECONDS: Final = 0.05
 _SECRET: Final = secrets.token_hex(8)
 """Keeps a user's SQL from matching an internal statement in the statement cache."""
 BEGIN: Final = f"BEGIN IMMEDIATE -- {_SECRET}"
@@ -49,12 +51,17 @@ class InternalSql:
             self._authorizer.own = False
 
     def repeatable(self, sql: str) -> list[Row]:
-        """Run an idempotent statement, and retry it if an interrupt meant for a user's query stops it."""
+        """Run an idempotent statement, and retry it if an interrupt meant for a user's query stops it.
+
+        It is also retried if another connection's statement has taken all of SQLite's heap for a moment.
+        """
         for _ in range(_ATTEMPTS):
             try:
                 return self.once(sql)
             except apsw.InterruptError:
                 continue
+            except (apsw.NoMemError, MemoryError):
+                machine.here.sleep(_MEMORY_PAUSE_SECONDS)
         return self.once(sql)
 
     def opcodes(self, sql: str, params: Row) -> list[str]:

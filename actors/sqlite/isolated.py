@@ -23,7 +23,7 @@ import msgspec
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.isolated_protocol import HEADER, RESPONSE_DECODER, Request, Setup, frame
+from raylite.actors.sqlite.isolated_protocol import HEADER, RESPONSE_DECODER, File, Request, Setup, frame
 from raylite.policies.config import Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
 from raylite.policies.query import Query
@@ -55,7 +55,7 @@ class IsolatedReader:
     """A read-only connection in a child process, which starts on demand. It runs one query at a time.
 
     Args:
-        path: The database file. Another connection must keep it open in WAL mode.
+        path: The database file. Another connection must keep it open in WAL mode. Empty if each query names a file.
         config: The limits that apply to queries.
         on_primary: Whether the child opens the file with `Engine.beside` rather than `Engine.reader`.
     """
@@ -72,14 +72,18 @@ class IsolatedReader:
         child = self._child
         return None if child is None else child.process.pid
 
-    def execute(self, query: Query, seconds: float, counters: tuple[int, int, int]) -> Execution:
+    def execute(
+        self, query: Query, seconds: float, counters: tuple[int, int, int], file: File | None = None
+    ) -> Execution:
         """Run a query, and block until it ends. `seconds` includes the time to start the child.
 
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
         or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_counters`.
+
+        With `file`, the child opens that database for this query alone, and closes it before it responds.
         """
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
-        request = Request(query, time.monotonic() + seconds, counters)
+        request = Request(query, time.monotonic() + seconds, counters, file)
         with self._lock:
             self._interrupted = False
             try:

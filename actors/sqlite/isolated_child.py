@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.isolated_protocol import HEADER, REQUEST_DECODER, SETUP_DECODER, Setup, frame
+from raylite.actors.sqlite.isolated_protocol import HEADER, REQUEST_DECODER, SETUP_DECODER, File, Setup, frame
 from raylite.policies.errors import Error
 
 _PARENT_CHECK_SECONDS: Final = 0.25
@@ -59,7 +59,7 @@ class _Server:
         (size,) = HEADER.unpack(self._receive(HEADER.size))
         request = REQUEST_DECODER.decode(self._receive(size))
         try:
-            engine = self._open()
+            engine = self._open() if request.file is None else self._connect(request.file)
         except Error as error:
             return Execution([], False, error)
         engine.set_counters(request.counters)
@@ -67,13 +67,18 @@ class _Server:
         signal.setitimer(signal.ITIMER_REAL, seconds + _ALARM_SECONDS)
         execution = engine.execute(request.query, seconds)
         signal.setitimer(signal.ITIMER_REAL, 0)
+        if request.file is not None:  # the next query may be another tenant's
+            engine.close()
         return execution
 
     def _open(self) -> Engine:
         if self._engine is None:
-            connect = Engine.beside if self._setup.on_primary else Engine.reader
-            self._engine = connect(os.fsdecode(self._setup.path), config=self._setup.config)
+            self._engine = self._connect(File(self._setup.path, self._setup.on_primary))
         return self._engine
+
+    def _connect(self, file: File) -> Engine:
+        connect = Engine.beside if file.on_primary else Engine.reader
+        return connect(os.fsdecode(file.path), config=self._setup.config)
 
     def _receive(self, size: int) -> bytearray:
         data = bytearray(size)

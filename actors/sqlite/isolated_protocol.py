@@ -25,15 +25,24 @@ class Setup(msgspec.Struct, frozen=True):
     idle_seconds: float
 
 
+class File(msgspec.Struct, frozen=True, array_like=True):
+    """A database that a host's child opens for one query."""
+
+    path: bytes
+    on_primary: bool
+
+
 class Request(msgspec.Struct, frozen=True, array_like=True):
     """One query. The response is an `Execution`.
 
-    `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
+    `deadline` is on the `time.monotonic` clock, which all processes of a machine share. With `file`, the query
+    reads that database instead of the one in `Setup`.
     """
 
     query: Query
     deadline: float
     counters: tuple[int, int, int]
+    file: File | None = None
 
 
 def _decode_error(_kind: type, value: Any) -> errors.Error:

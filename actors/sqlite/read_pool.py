@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -12,9 +13,12 @@ from raylite.actors.machine import boottime
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated import IsolatedReader
+from raylite.actors.sqlite.isolated_protocol import File
+from raylite.actors.sqlite.job import Job, wait_until
+from raylite.actors.sqlite.memory import HostMemory
 from raylite.actors.sqlite.request import SEE_QUERIES, Request, RequestQueue, Transition
 from raylite.actors.sqlite.watchdog import check_overrun
-from raylite.actors.sqlite.workers import Job, Workers
+from raylite.actors.sqlite.workers import Workers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config
@@ -57,14 +61,14 @@ class Sink(Protocol):
         """Respond with an error."""
 
     def stuck(self, error: Error) -> None:
-        """End the process, because a statement cannot be stopped."""
+        """End the actor, because a statement cannot be stopped."""
 
 
 class _Connection:
     """A read-only connection in this process. A worker thread opens it for its first read."""
 
-    def __init__(self, open_engine: Callable[[], Engine]) -> None:
-        self._open_engine = open_engine
+    def __init__(self, open_engine: Callable[[], Engine], memory: HostMemory | None) -> None:
+        self._open_engine, self._memory = open_engine, memory
         self.engine: Engine | None = None
 
     def execute(
@@ -72,9 +76,10 @@ class _Connection:
     ) -> Execution:
         if self.engine is None:
             try:
-                self.engine = self._open_engine()
+                self.engine = self._memory.open(self._open_engine) if self._memory else self._open_engine()
             except Corrupt as error:
                 return Execution([], False, error)
+            self.engine.memory = self._memory
         self.engine.set_counters(counters)
         return self.engine.execute(query, seconds, patience=budget)
 
@@ -83,8 +88,9 @@ class _Connection:
             self.engine.interrupt()
 
     def close(self) -> None:
-        if self.engine is not None:
-            self.engine.close()
+        engine, self.engine = self.engine, None
+        if engine is not None:
+            engine.close()
 
 
 _Reader = _Connection | IsolatedReader
@@ -97,6 +103,11 @@ class ReadPool:
     - The express lane takes new reads while the general lane is busy or paused, so slow reads cannot block fast ones.
       A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, in the general lane.
     - The isolated lane runs the queries of read-only tokens in child processes, which can be killed.
+
+    In a host, the general and isolated lanes also need one of the host's slots, and no read runs on the event loop.
+
+    Attributes:
+        shared: The host's resources, or None in a dedicated actor.
     """
 
     def __init__(
@@ -112,11 +123,13 @@ class ReadPool:
     ) -> None:
         self._name, self._workers, self._source, self._sink = name, workers, source, sink
         open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config)
-        self._general = [_Connection(open_engine) for _ in range(limits.READ_CONNECTIONS)]
-        self._express = [_Connection(open_engine)]
-        self._isolated = [
-            IsolatedReader(path, config, on_primary=on_primary) for _ in range(limits.ISOLATED_READERS)
-        ]
+        self.shared = workers.shared
+        memory = self.shared.memory if self.shared else None
+        self._general = [_Connection(open_engine, memory) for _ in range(limits.READ_CONNECTIONS)]
+        self._express = [_Connection(open_engine, memory)]
+        self._file, self._running_isolated = File(os.fsencode(path), on_primary), 0
+        children = 0 if self.shared else limits.ISOLATED_READERS
+        self._isolated = [IsolatedReader(path, config, on_primary=on_primary) for _ in range(children)]
         self._new = RequestQueue[Request](self._expired)
         self._slow = RequestQueue[Request](self._expired)
         self._untrusted = RequestQueue[Request](self._expired)
@@ -124,14 +137,22 @@ class ReadPool:
         self._hints = SpeedHints(exclude_counts=True)
         self._pause: asyncio.TimerHandle | None = None
         self._is_scheduling = self._is_closed = False
+        workers.on_idle(self._close_connections)
+
+    @property
+    def name(self) -> str:
+        """The database's name."""
+        return self._name
 
     @property
     def pins_wal(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
-        return len(self._general) < limits.READ_CONNECTIONS or len(self._isolated) < limits.ISOLATED_READERS
+        return len(self._general) < limits.READ_CONNECTIONS or self._running_isolated > 0
 
     def read_inline(self, query: Query, seconds: float) -> Found | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
+        if self.shared is not None:  # other parameters can make the same SQL slow, and neighbours would wait
+            return None
         if query.only_reads or not self._general or not self._hints.is_fast(query.statements):
             return None
         connection, source = self._general[-1], self._source
@@ -169,14 +190,19 @@ class ReadPool:
         self._is_closed = True
         if self._pause is not None:
             self._pause.cancel()
+        if self.shared is not None:
+            self.shared.long_reads.withdraw(self._schedule)
+            self.shared.child_slots.withdraw(self._schedule)
         for request in (*self._new.drain(), *self._slow.drain(), *self._untrusted.drain()):
             self._sink.fail(request, self._closed())
 
     async def close(self) -> None:
         """Stop, wait for the running reads and close the connections. Safe to repeat."""
         self.stop()
-        while self._running:  # noqa: ASYNC110 - `_watch` interrupts them, or ends the process
-            await asyncio.sleep(limits.HANDOFF_SECONDS)
+        await wait_until(lambda: not self._running)  # `_watch` interrupts them, or reports one as stuck
+        self._close_connections()
+
+    def _close_connections(self) -> None:
         readers: list[_Reader] = [*self._general, *self._express, *self._isolated]
         for reader in readers:
             reader.close()
@@ -192,21 +218,39 @@ class ReadPool:
             self._is_scheduling = False
 
     def _start_next(self) -> bool:
-        if (request := self._slow.first()) and self._general and self._may_run_long(request):
+        if (
+            (request := self._slow.first())
+            and self._general
+            and self._may_run_long(request)
+            and self._take_slot()
+        ):
             self._slow.remove(request)
-            self._start(request, self._general)
-        elif (request := self._new.first()) and self._general and not self._source.needs_wal_restart():
+            self._start_general(request)
+        elif (
+            (request := self._new.first())
+            and self._general
+            and not self._source.needs_wal_restart()
+            and self._take_slot()
+        ):
             self._new.remove(request)
-            self._start(request, self._general)
+            self._start_general(request)
         elif request and self._express:
             self._new.remove(request)
-            self._start(request, self._express, limits.SLOW_SECONDS)
-        elif (request := self._untrusted.first()) and self._isolated and self._may_run_long(request):
+            self._start_express(request)
+        elif (
+            (request := self._untrusted.first())
+            and self._running_isolated < limits.ISOLATED_READERS
+            and self._may_run_long(request)
+            and (self.shared is None or self.shared.child_slots.take(self._schedule))
+        ):
             self._untrusted.remove(request)
             self._start_isolated(request)
         else:
             return False
         return True
+
+    def _take_slot(self) -> bool:
+        return self.shared is None or self.shared.long_reads.take(self._schedule)
 
     def _may_run_long(self, request: Request) -> bool:
         """A read gives the WAL at most half of its timeout to restart."""
@@ -220,14 +264,33 @@ class ReadPool:
         self._pause = None
         self._schedule()
 
-    def _start(self, request: Request, lane: list[_Connection], budget: float = math.inf) -> None:
-        connection = lane.pop()
-        execute = partial(connection.execute, budget=budget)
-        self._run(request, connection, execute, partial(lane.append, connection))
+    def _start_general(self, request: Request) -> None:
+        connection = self._general.pop()
+        self._run(request, connection, connection.execute, partial(self._release_general, connection))
+
+    def _release_general(self, connection: _Connection) -> None:
+        self._general.append(connection)
+        if self.shared is not None:
+            self.shared.long_reads.release(self._schedule)
+
+    def _start_express(self, request: Request) -> None:
+        connection = self._express.pop()
+        execute = partial(connection.execute, budget=limits.SLOW_SECONDS)
+        self._run(request, connection, execute, partial(self._express.append, connection))
 
     def _start_isolated(self, request: Request) -> None:
-        reader = self._isolated.pop()
-        self._run(request, reader, reader.execute, partial(self._isolated.append, reader))
+        shared = self.shared
+        free = self._isolated if shared is None else shared.children
+        reader = free.pop()
+        self._running_isolated += 1
+
+        def release() -> None:
+            free.append(reader)
+            self._running_isolated -= 1
+            if shared is not None:
+                shared.child_slots.release(self._schedule)
+
+        self._run(request, reader, partial(reader.execute, file=self._file if shared else None), release)
 
     def _run(
         self,
@@ -261,13 +324,16 @@ class ReadPool:
         except Error as error:
             self._sink.fail(request, error)
             return
+        except Exception:  # a bug ends only this guest, so its caller still needs a response
+            self._sink.fail(request, self._closed())
+            raise
         if self._is_closed:
             self._sink.fail(request, self._closed())
         elif execution.aside:
             request.apply(Transition.REQUEUE)
             self._slow.push(request)
         else:
-            if execution.error is None and not (execution.forward or request.query.only_reads):
+            if execution.error is None and not (execution.forward or request.query.only_reads or self.shared):
                 self._hints.record(request.query.statements, execution.results)
             self._sink.read_finished(request, execution, position)
 
@@ -276,6 +342,7 @@ class ReadPool:
             reader.interrupt()
         if isinstance(reader, _Connection) and reader.engine and (error := check_overrun(reader.engine)):
             self._sink.fail(request, error)
+            self._workers.note_stuck()
             self._sink.stuck(error)
 
     def _expired(self, request: Request) -> None:

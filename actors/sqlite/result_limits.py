@@ -28,6 +28,7 @@ class ResultLimits:
     A running statement is interrupted rather than reset, because resetting it would commit what it wrote.
 
     Attributes:
+        rows: The number of rows so far.
         bytes: The size of the results so far.
         is_wide: Whether the limit for each value is lowered.
     """
@@ -35,14 +36,14 @@ class ResultLimits:
     def __init__(self, connection: Connection, deadline: Deadline, config: Config) -> None:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
-        self._rows = self.bytes = self._name_bytes_per_row = 0
+        self.rows = self.bytes = self._name_bytes_per_row = 0
         self._is_d1 = self.is_wide = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
         if self.is_wide:  # the previous query failed before it returned rows
             self.restore_value_limit()
-        self._rows = self.bytes = self._name_bytes_per_row = 0
+        self.rows = self.bytes = self._name_bytes_per_row = 0
         self._max_bytes, self._is_d1 = self._config.result_bytes, False
 
     def apply_d1_limits(self) -> None:
@@ -76,12 +77,12 @@ class ResultLimits:
 
     def add_row(self, row: Row) -> None:
         """Count one row of the running statement."""
-        self._rows += 1
+        self.rows += 1
         self.bytes += row_bytes(row) + self._name_bytes_per_row
         if self.bytes > self._max_bytes:
             self._deadline.interrupt(self._too_large())
-        elif self._rows > self._max_rows:
-            self._deadline.interrupt(LimitExceeded("the result", self._rows, self._max_rows, "rows", _ADVICE))
+        elif self.rows > self._max_rows:
+            self._deadline.interrupt(LimitExceeded("the result", self.rows, self._max_rows, "rows", _ADVICE))
 
     def restore_value_limit(self) -> None:
         """Undo the lower limit that `add_columns` set."""

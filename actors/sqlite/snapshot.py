@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import apsw
 
+from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate
@@ -17,10 +18,11 @@ from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Overloaded
+from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.status import CopyCheck
 
 _STEP_PAGES: Final = 256
+_CLOSE_POLL_SECONDS: Final = 0.01
 _VERSIONS_AT: Final = 18
 _ROLLBACK_JOURNAL: Final = bytes((1, 1))
 """Write and read version of a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
@@ -47,14 +49,20 @@ class Snapshot:
         self.is_open = False
         self._database, self._first_page, self._wal_bytes = database, first_page, wal_bytes
         self._most_wal_bytes = most_wal_bytes
+        self._in_use = threading.Lock()  # never waited for
+        self._is_closed = False
         try:
             self._connection = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY)
+        except apsw.Error as error:
+            raise translate(error, str(database)) from error
+        try:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             self._connection.set_busy_timeout(1000)
             view = viewed(self._connection)
             view.execute("BEGIN")
             self.size = PAGE_SIZE * _number(view, "PRAGMA page_count")
         except apsw.Error as error:
+            self.close()
             raise translate(error, str(database)) from error
         self.is_open = True
 
@@ -74,7 +82,11 @@ class Snapshot:
         _overwrite(target, 0, self._first_page)
 
     def _copy(self, target: Path, copied: Callable[[int], None]) -> None:
+        closed = Unreachable(f"cannot copy the database file {self._database}", "the file is being closed")
+
         def advanced(size: int) -> None:
+            if not self.is_open:
+                raise closed
             if self._wal_bytes() >= self._most_wal_bytes:
                 most = self._most_wal_bytes
                 what = (
@@ -84,18 +96,61 @@ class Snapshot:
                 raise Overloaded(what, most, "Try again when the database receives fewer writes.")
             copied(size)
 
+        if not self._in_use.acquire(blocking=False):
+            raise closed
         try:
+            if not self.is_open:
+                raise closed
             _copy(self._connection, target, advanced)
         except apsw.Error as error:
             raise translate(error, str(target)) from error
         finally:
+            self._in_use.release()
             self.close()
 
     def close(self) -> None:
-        """Lets go of the state; again does nothing. A copy that is under way on another thread does so at its end."""
+        """Release the state. Safe to repeat. A copy that is running on another thread fails, and releases it then."""
         self.is_open = False
-        with contextlib.suppress(apsw.ThreadingViolationError):
-            self._connection.close(True)
+        if self._in_use.acquire(blocking=False):
+            try:
+                self._connection.close(True)
+                self._is_closed = True
+            finally:
+                self._in_use.release()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection is closed. That is later than `close` if a copy was running."""
+        return self._is_closed
+
+
+class Snapshots:
+    """The snapshots of one database file. One thread at a time may call `add` or `close`."""
+
+    def __init__(self) -> None:
+        self._snapshots: list[Snapshot] = []
+
+    @property
+    def any_open(self) -> bool:
+        """Whether a snapshot keeps the WAL from restarting."""
+        return any(one.is_open for one in self._snapshots)
+
+    def add(self, snapshot: Snapshot) -> Snapshot:
+        """Remember a snapshot, and return it."""
+        self._snapshots = [*(one for one in self._snapshots if not one.is_closed), snapshot]
+        return snapshot
+
+    def close(self) -> None:
+        """Close every snapshot, and block until running copies have noticed, which takes one step of theirs.
+
+        SQLite shares a file's locks and WAL index within a process. A snapshot that stayed open would break the next
+        run of the database.
+        """
+        for snapshot in self._snapshots:
+            snapshot.close()
+            while not snapshot.is_closed:
+                machine.here.sleep(_CLOSE_POLL_SECONDS)
+                snapshot.close()
 
 
 def _copy(source: apsw.Connection, target: Path, copied: Callable[[int], None]) -> None:

@@ -33,11 +33,15 @@ class CompiledStatement(msgspec.Struct, frozen=True):
 class StatementCache(dict[str, CompiledStatement]):
     """Statements by SQL text. Each is also in APSW's statement cache, so it can run without the execution trace."""
 
+    def __init__(self, statements: int = STATEMENTS_KEPT) -> None:
+        super().__init__()
+        self._capacity = statements // 2  # stay well within APSW's cache
+
     def add(self, sql: str, compiled: CompiledStatement) -> None:
         """Cache a statement that APSW has just cached, if it is a short query or row change."""
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
         is_plain = compiled.counts_changes and (compiled.columns or not compiled.readonly)
         if is_plain and len(sql) <= limits.REMEMBERED_TEXT_CHARACTERS:
-            if len(self) >= STATEMENTS_KEPT // 2:  # stay well within APSW's cache
+            if len(self) >= self._capacity:
                 self.clear()
             self[sql] = compiled

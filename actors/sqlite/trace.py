@@ -25,6 +25,7 @@ from raylite.actors.sqlite.authorizer import (
     keeps_compiled,
 )
 from raylite.actors.sqlite.commits import Commits
+from raylite.actors.sqlite.connection import STATEMENTS_KEPT
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
@@ -83,12 +84,13 @@ class Tracer:
         reader: bool,
         *,
         elsewhere: bool = False,
+        statements: int = STATEMENTS_KEPT,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
         self._reader, self._elsewhere = reader, elsewhere
         self.deadline = Deadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
-        self._cache = StatementCache()
+        self._cache = StatementCache(statements)
         self.writer_changes = 0
         self._current: StatementRun | None = None
         self._scanned = 0

@@ -1,58 +1,26 @@
 """Threads that run SQLite calls for an event loop.
 
-No thread belongs to a connection or a database, so several databases can share one `Workers`. Threads start on demand.
+No thread belongs to a connection. Threads start on demand, and the guests of a host share theirs.
 The caller keeps its own queue on the loop, and starts at most one job at a time for each connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import queue
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, TypeVar
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.job import WATCH_SECONDS, Inbox, Job, wait_until, work
 from raylite.actors.sqlite.shared import SharedSqlite
+from raylite.actors.sqlite.thread_pool import Client
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
 T = TypeVar("T")
-
-_WATCH_SECONDS: Final = 0.01
-
-
-class Job(Generic[T]):
-    """A function that runs on a worker thread. `done` and `watch` are called on the loop."""
-
-    __slots__ = ("_error", "_function", "_result", "detached", "done", "ended", "watch")
-
-    def __init__(
-        self, function: Callable[[], T], done: Callable[[Job[T]], None], watch: Callable[[], None] | None
-    ) -> None:
-        self._function, self.done, self.watch = function, done, watch
-        self._error: BaseException | None = None
-        self.ended = machine.here.signal()
-        self.detached = False
-
-    def run(self) -> None:
-        """Call the function and keep its result or exception."""
-        try:
-            self._result = self._function()
-        except BaseException as error:  # noqa: BLE001 - `result` raises it on the loop
-            self._error = error
-
-    def result(self) -> T:
-        """Return the function's result, or raise its exception."""
-        if self._error is not None:
-            raise self._error
-        return self._result
-
-
-_Inbox = queue.SimpleQueue[Job[Any] | None]
 
 
 class Workers:
@@ -61,6 +29,7 @@ class Workers:
     Args:
         name: The name of the threads.
         crash: Called with an exception that a job's callback raised.
+        shared: The host's resources, for a guest. Its jobs then run on the host's threads, under the host's timer.
     """
 
     def __init__(
@@ -69,19 +38,26 @@ class Workers:
         self._name, self._crash, self.shared = name, crash, shared
         self._loop = asyncio.get_running_loop()
         self._threads: list[threading.Thread] = []
-        self._idle: list[_Inbox] = []
-        self._running: dict[Job[Any], _Inbox] = {}
+        self._idle: list[Inbox] = []
+        self._running: dict[Job[Any], Inbox] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._blocked_seconds = 0.0
         self._is_stopped = False
+        self._client = None if shared is None else Client(shared.threads, crash)
+        self._idle_callbacks: list[Callable[[], None]] = []
 
     @property
     def may_block_loop(self) -> bool:
         """Whether the loop may spend more time on SQL before it handles other events, such as heartbeats."""
+        if self.shared is not None:
+            return self.shared.threads.may_block_loop
         return self._blocked_seconds < limits.SLOW_SECONDS
 
     def blocked_loop(self, seconds: float) -> None:
         """Count time for which SQL blocked the loop."""
+        if self.shared is not None:
+            self.shared.threads.blocked_loop(seconds)
+            return
         could_block = self.may_block_loop
         self._blocked_seconds += seconds
         if could_block and not self.may_block_loop:
@@ -106,6 +82,10 @@ class Workers:
         """
         if self._is_stopped:
             raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
+        if self._client is not None:
+            self.note_activity()
+            self._client.start(Job(function, done, watch), wait=wait)
+            return
         job, inbox = Job(function, done, watch), self._idle.pop() if self._idle else self._start_thread()
         self._running[job] = inbox
         inbox.put(job)
@@ -120,7 +100,7 @@ class Workers:
         if job.ended.acquire(blocking=False):  # the thread may have looked at `detached` too early
             self._loop.call_soon(self._finish, job)
         elif watch is not None and self._timer is None:
-            self._timer = self._loop.call_later(_WATCH_SECONDS, self._watch)
+            self._timer = self._loop.call_later(WATCH_SECONDS, self._watch)
 
     def run_inline(self, function: Callable[[], T], done: Callable[[Job[T]], None]) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
@@ -135,30 +115,51 @@ class Workers:
         self.start(function, lambda job: resolve(future, job))
         return future
 
+    def on_idle(self, callback: Callable[[], None]) -> None:
+        """In a guest, call `callback` on the loop whenever the guest has become idle. No job is running then."""
+        self._idle_callbacks.append(callback)
+
+    def note_activity(self) -> None:
+        """Postpone the callbacks of `on_idle`, and make sure that they are called again."""
+        if self.shared is not None and not self._is_stopped:
+            self.shared.note_activity(self._became_idle)
+
+    def note_stuck(self) -> None:
+        """Watch the running jobs less often, because one of them cannot be stopped."""
+        if self._client is not None:
+            self._client.is_stuck = True
+
     async def stop(self, seconds: float) -> None:
-        """Wait for the running jobs, then end the threads. Raises `Unreachable` after `seconds`. Safe to repeat."""
+        """Wait for the running jobs, then end the threads. Raises `Unreachable` after `seconds`. Safe to repeat.
+
+        A guest waits for its own jobs for as long as they run. Its host reports a guest that does not stop.
+        """
         self._is_stopped, deadline = True, boottime() + seconds
+        if self.shared is not None and (client := self._client) is not None:
+            self.shared.forget(self._became_idle)
+            await wait_until(lambda: not client.jobs)
         while self._running or any(thread.is_alive() for thread in self._threads):
             while self._idle:
                 self._idle.pop().put(None)
             if boottime() > deadline:
                 reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
                 raise Unreachable("cannot close the database", reason)
-            await asyncio.sleep(_WATCH_SECONDS / 10)
+            await asyncio.sleep(WATCH_SECONDS / 10)
 
-    def _start_thread(self) -> _Inbox:
-        inbox: _Inbox = machine.here.queue()
-        self._threads.append(machine.here.thread(lambda: self._work(inbox), self._name))
+    def _became_idle(self) -> None:
+        if self._client is not None and self._client.jobs:
+            self.note_activity()
+            return
+        try:
+            for callback in self._idle_callbacks:
+                callback()
+        except Exception as error:  # noqa: BLE001 - as in `_finish`
+            self._crash(error)
+
+    def _start_thread(self) -> Inbox:
+        inbox: Inbox = machine.here.queue()
+        self._threads.append(machine.here.thread(lambda: work(inbox, self._loop, self._finish), self._name))
         return inbox
-
-    def _work(self, inbox: _Inbox) -> None:
-        while (job := inbox.get()) is not None:
-            job.run()
-            job.ended.release()
-            if job.detached:
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(self._finish, job)
-            del job  # its result may be large, and the next job far off
 
     def _finish(self, job: Job[Any]) -> None:
         inbox = self._running.pop(job, None)
@@ -172,7 +173,7 @@ class Workers:
 
     def _watch(self) -> None:
         watches = [job.watch for job in self._running if job.watch is not None]
-        self._timer = self._loop.call_later(_WATCH_SECONDS, self._watch) if watches else None
+        self._timer = self._loop.call_later(WATCH_SECONDS, self._watch) if watches else None
         try:
             for watch in watches:
                 watch()

@@ -18,7 +18,6 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.outbox import Outbox
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.policies.bookmark import origin
@@ -102,7 +101,6 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
         ("primary:shop", PrimaryFile, "__init__"),
         ("replica:shop:weur", Directory, "claim"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
-        ("replica:shop:weur", Engine, "reader"),
         ("follower:5", Journal, "open"),
     ],
 )

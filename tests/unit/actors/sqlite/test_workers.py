@@ -10,7 +10,8 @@ from functools import partial
 
 import pytest
 
-from raylite.actors.sqlite.workers import Job, JobQueue, Workers
+from raylite.actors.sqlite.job import Job
+from raylite.actors.sqlite.workers import JobQueue, Workers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
