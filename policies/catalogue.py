@@ -2,12 +2,42 @@
 
 from __future__ import annotations
 
+import enum
+from collections.abc import Mapping
+from typing import Final
+
 import msgspec
 
 from raylite.policies.freshness import Health
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 from raylite.policies.system import primary_name, replica_name
+
+
+class DatabaseState(enum.StrEnum):
+    """The lifecycle state of a database. A database can be deleted in any state, and then leaves a tombstone."""
+
+    CREATING = "creating"
+    """It has no actors, and its followers may not have its log yet. It is new, or was recovered while it hibernated."""
+    HIBERNATED = "hibernated"
+    """It has a log and no actors."""
+    ACTIVE = "active"
+    """It has a log, and runs where the catalogue says."""
+    RECOVERING = "recovering"
+    """It lost its log while it was active. It becomes active again when new followers have a log."""
+
+    @property
+    def is_awake(self) -> bool:
+        """Whether the database runs without a further request."""
+        return self in (DatabaseState.ACTIVE, DatabaseState.RECOVERING)
+
+
+TRANSITIONS: Final = {
+    DatabaseState.CREATING: (DatabaseState.ACTIVE,),
+    DatabaseState.HIBERNATED: (DatabaseState.ACTIVE, DatabaseState.CREATING),
+    DatabaseState.ACTIVE: (DatabaseState.HIBERNATED, DatabaseState.RECOVERING),
+    DatabaseState.RECOVERING: (DatabaseState.ACTIVE,),
+}
 
 
 class Fork(msgspec.Struct, frozen=True):
@@ -39,11 +69,18 @@ class RouteEntry(msgspec.Struct, frozen=True):
 class DatabaseEntry(msgspec.Struct, frozen=True):
     """One database in the catalogue.
 
-    members: first members of its relay, None while it is being made; region: of its primary; replicas: regions
-    that have one; replication: "auto", "disabled" or a comma-separated list of regions; created_us: wall clock; fork:
-    of what it is one, if it is; asleep: it has no actors until somebody asks for it; rebuilt: as what it was rebuilt
-    last from cold storage alone, if it was. placement: the `PlacementMode` that was set for it; hosts: the host of each
-    primary or replica that is a guest, by actor name; on_demand: those of `replicas` that have not started.
+    Attributes:
+        members: The followers to contact first, or None until the database has some.
+        region: The region of the primary.
+        replicas: The regions that have a replica, or get one on demand.
+        replication: "auto", "disabled" or a comma-separated list of regions.
+        created_us: The time of creation, as Unix time in microseconds.
+        fork: The origin of a fork.
+        asleep: Whether the database has no actors until it is next used. It follows from `state`.
+        rebuilt: The last recovery from cold storage.
+        placement: The `PlacementMode` that was set for this database.
+        hosts: The host of each primary or replica that is a guest, by actor name.
+        on_demand: Those of `replicas` that have not started.
     """
 
     database_id: str
@@ -59,6 +96,36 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     placement: str = "auto"
     hosts: dict[str, str] = {}
     on_demand: tuple[str, ...] = ()
+    state: DatabaseState = DatabaseState.ACTIVE
+
+    @property
+    def host(self) -> str:
+        """The host of the primary, or "" if the database is dedicated or not active."""
+        return self.hosts.get(primary_name(self.name), "")
+
+    @property
+    def copies(self) -> dict[str, str]:
+        """The primary and replicas that should run, primary first, each with its host or ""."""
+        if self.state is not DatabaseState.ACTIVE:
+            return {}
+        route = self.route
+        return {one.actor: one.host for one in (route.primary, *route.replicas)}
+
+    def in_state(self, state: DatabaseState) -> DatabaseEntry:
+        """Return the entry after a transition. It has no hosts."""
+        if state is not self.state and state not in TRANSITIONS[self.state]:
+            raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
+        return msgspec.structs.replace(self, state=state, asleep=not state.is_awake, hosts={}, on_demand=())
+
+    def in_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
+        """Return the entry with these guests. If the primary is one, replicas without a host start on demand."""
+        primary = primary_name(self.name)
+        if primary not in hosts:
+            return msgspec.structs.replace(self, hosts={}, on_demand=())
+        regions = {replica_name(self.name, region): region for region in self.replicas}
+        kept = {actor: host for actor, host in hosts.items() if actor == primary or actor in regions}
+        on_demand = tuple(region for actor, region in regions.items() if actor not in kept)
+        return msgspec.structs.replace(self, hosts=kept, on_demand=on_demand)
 
     @property
     def route(self) -> RouteEntry:

@@ -46,7 +46,7 @@ from raylite.actors.registry.routing import Routing
 from raylite.actors.registry.supervision import PROBE_SECONDS, replace_if_hung
 from raylite.actors.registry_client import Registrar, RegistryClient
 from raylite.actors.replica.replica import Replica
-from raylite.actors.rpc import NOT_RUNNING, remote
+from raylite.actors.rpc import NOT_RUNNING, is_not_running, remote
 from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import Endpoint
@@ -311,10 +311,6 @@ class RayCluster(Calls):
         actor = actor_of(Replica, replica_name(entry.name, region), await asked(on_compatible_nodes, options))
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
-    async def wait_for(self, actor: str, seconds: float) -> None:
-        """See `Cluster.wait_for`."""
-        await self.call(actor, "up", seconds=seconds)
-
     async def kill(self, actor: str) -> None:
         """See `Cluster.kill`."""
         await asked(kill_named, actor)
@@ -330,28 +326,15 @@ class RayCluster(Calls):
             return Whereabouts()
         return Whereabouts(await asked(nodes.node_of, handle), not await asked(nodes.is_running, handle))
 
-    async def status(self, actor: str) -> ActorStatus:
-        """See `Cluster.status`."""
-        found: ActorStatus = await self.call(actor, "status", seconds=limits.REGISTRY_SECONDS)
-        return found
-
-    async def settle(self, entry: DatabaseEntry, idle_seconds: float, trims: bool) -> Members | None:
-        """See `Cluster.settle`."""
-        seconds, name = limits.SETTLE_SECONDS + limits.CALL_SECONDS, primary_name(entry.name)
-        left: Members | None = await self.call(
-            name, "settle", entry.database_id, idle_seconds, trims, seconds=seconds
-        )
-        return left
-
-    async def replace_follower(self, actor: str, follower: str) -> None:
-        """See `Cluster.replace_follower`."""
-        seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
-        await self.call(actor, "replace_follower", follower, seconds=seconds)
-
     async def publish(self, table: RoutingTable) -> None:
         """See `Cluster.publish`."""
-        await asked(start_routing)
-        await self.call(ROUTING, "publish", table)
+        try:
+            await self.call(ROUTING, "publish", table)
+        except Unreachable as error:
+            if not is_not_running(error):
+                raise
+            await asked(start_routing)
+            await self.call(ROUTING, "publish", table)
 
     async def published(self) -> int:
         """See `Cluster.published`."""

@@ -164,7 +164,7 @@ class LocalSystem:
     def _fence(self, name: str) -> Any:
         service = self._services.pop(name)
         del self._makers[name], self._arounds[name]
-        if isinstance(service, Service):
+        if isinstance(service, Service | Registry):
             service.fence()
         return service
 

@@ -9,7 +9,7 @@ import msgspec
 from raylite.actors.registry import schema
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, Fork
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     ConstraintError,
@@ -18,15 +18,19 @@ from raylite.policies.errors import (
     DatabaseNotFound,
     NotAllowed,
 )
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement, Value
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.replication import Replication
 
-COLUMNS = "id, name, members, region, replicas, replication, created_us"
+COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
 _ENTRIES = (
-    f"SELECT {COLUMNS}, parent, bookmark, time_us, since_us, rebuilt FROM databases"
-    " LEFT JOIN forks USING (id) LEFT JOIN asleep USING (id) LEFT JOIN rebuilt USING (id)"
+    f"SELECT {COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
+    " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
+_AWAKE = "state IN ('active', 'recovering')"
+"""The condition of the partial index `awake`."""
+_WITHOUT_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
 
 Ask = Callable[[Query], Awaitable[Answer | Failure]]
 
@@ -49,7 +53,7 @@ class Former(msgspec.Struct, frozen=True):
 
 
 class Catalogue:
-    """Durable once a method returns: its answer waited for a quorum like any other."""
+    """The tables of databases and tombstones. A write is durable when its method returns."""
 
     def __init__(self, database_id: str, ask: Ask) -> None:
         self._database_id, self._ask = database_id, ask
@@ -58,18 +62,23 @@ class Catalogue:
         """See `schema.migrate`."""
         await schema.migrate(self._run_all)
 
-    async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
-        """A new database, asleep; raises `DatabaseExists`, or `NotAllowed` for a fork that was given up meanwhile.
+    async def confirm(self) -> None:
+        """Raise an `Error` unless this registry has a lease, and so no successor has changed the catalogue."""
+        await self.run("SELECT 1")
 
-        former: id of a deleted database: whoever asks for that, or for what it was before, gets this one from here on.
+    async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
+        """Add a database in the state CREATING. It succeeds the deleted database with the id `former`, if any.
+
+        Raises:
+            DatabaseExists: The name is taken.
+            NotAllowed: The database is a fork that was given up as abandoned.
         """
         values = (
-            entry.database_id, entry.name, None, entry.region, ",".join(entry.replicas), entry.replication,
-            entry.created_us,
+            entry.database_id, entry.name, _encoded(entry.members), entry.region, ",".join(entry.replicas),
+            entry.replication, entry.created_us, DatabaseState.CREATING.value, entry.placement,
         )  # fmt: skip
         new = [
-            Statement(f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?)", values),
-            _asleep(entry.database_id, entry.created_us),
+            Statement(f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{{}}')", values)
         ]
         if former:
             became = "UPDATE former SET became = ?1 WHERE ?2 IN (id, became)"
@@ -91,88 +100,100 @@ class Catalogue:
                 ) from None
             raise DatabaseExists(entry.name) from None
 
-    async def set_members(self, entry: DatabaseEntry, members: Members) -> DatabaseEntry:
-        """Writes the first members, once; returns the entry with those that are written; raises `DatabaseNotFound`."""
-        encoded = msgspec.msgpack.encode(members)
+    async def update(self, entry: DatabaseEntry, members: Members | None = None) -> None:
+        """Store a database's state, replication and placement, and its members if they are given."""
         await self.run(
-            "UPDATE databases SET members = ? WHERE id = ? AND members IS NULL", encoded, entry.database_id
+            "UPDATE databases SET state = ?, replication = ?, replicas = ?, placement = ?, hosts = ?,"
+            " members = coalesce(?, members) WHERE id = ?",
+            entry.state.value,
+            entry.replication,
+            ",".join(entry.replicas),
+            entry.placement,
+            msgspec.json.encode(entry.hosts).decode(),
+            _encoded(members),
+            entry.database_id,
         )
-        found = await self.find(entry.database_id)
-        if found is None:
-            raise DatabaseNotFound(entry.name)
-        return found
 
     async def note_members(self, database_id: str, members: Members) -> None:
-        """Writes who the members are by now; nothing if there is no such database, or if it is asleep.
-
-        Then a former primary says so, that was paused meanwhile: the last one said it when the database fell asleep.
-        """
-        await self._run_all(_noted(database_id, members, "id NOT IN (SELECT id FROM asleep)"))
+        """Store the members of an active database. For any other, the note comes from a deposed primary."""
+        update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
+        await self.run(update, _encoded(members), database_id)
 
     async def find(self, database_id: str) -> DatabaseEntry | None:
         """The database of this id."""
         rows = await self.run(f"{_ENTRIES} WHERE id = ?", database_id)
         return _entry(rows[0]) if rows else None
 
-    async def successor(self, database_id: str) -> DatabaseEntry | None:
-        """The database that a deleted one of this id was brought back as."""
-        rows = await self.run("SELECT became FROM former WHERE id = ?", database_id)
-        return await self.find(str(rows[0][0])) if rows else None
+    async def resolve(self, key: str) -> DatabaseEntry:
+        """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
+        database_id = (
+            "coalesce((SELECT id FROM databases WHERE id = ?1),"
+            " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
+            " (SELECT id FROM databases WHERE name = ?1))"
+        )
+        rows = await self.run(f"{_ENTRIES} WHERE id = {database_id}", key)
+        if not rows:
+            raise DatabaseNotFound(key)
+        return _entry(rows[0])
 
     async def get(self, name: str) -> DatabaseEntry:
-        """The database of this name; raises `DatabaseNotFound`."""
+        """Return the database with this name, or raise `DatabaseNotFound`."""
         found = await self.named(name)
-        if not found:
+        if found is None:
             raise DatabaseNotFound(name)
-        return found[0]
+        return found
 
-    async def named(self, name: str) -> list[DatabaseEntry]:
-        """The database of this name, if there is one."""
-        return [_entry(row) for row in await self.run(f"{_ENTRIES} WHERE name = ?", name)]
+    async def named(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
+        """Return the database with this name. With `after_writes` the read waits behind the queued writes."""
+        select = Statement(f"{_ENTRIES} WHERE name = ?", (name,))
+        rows = await self._run_all(select, expect_read=not after_writes)
+        return _entry(rows[0]) if rows else None
 
-    async def among(self, database_ids: Sequence[str]) -> list[DatabaseEntry]:
-        """Those of these ids that there are."""
+    async def existing(self, database_ids: Sequence[str]) -> set[str]:
+        """Return those of the ids that belong to a database."""
         ids = msgspec.json.encode(database_ids).decode()
-        return [
-            _entry(row)
-            for row in await self.run(f"{_ENTRIES} WHERE id IN (SELECT value FROM json_each(?))", ids)
-        ]
+        rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
+        return {str(row[0]) for row in rows}
 
-    async def all(self) -> list[DatabaseEntry]:
-        """All databases, by name."""
-        return await self._all("TRUE")
+    async def ids(self) -> list[str]:
+        """Return the ids of all databases."""
+        found: list[str] = []
+        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PART}"
+        while rows := await self.run(select, found[-1] if found else ""):
+            found += (str(row[0]) for row in rows)
+        return found
 
-    async def set_replication(self, database_id: str, replication: str, replicas: Sequence[str]) -> None:
-        """Where this database is to have replicas from here on; see `DatabaseEntry`."""
-        update = "UPDATE databases SET replication = ?, replicas = ? WHERE id = ?"
-        await self.run(update, replication, ",".join(replicas), database_id)
-
-    async def awake(self) -> list[DatabaseEntry]:
-        """Those that have actors, by name."""
-        return await self._all("since_us IS NULL")
-
-    async def asleep(self, after: str) -> list[DatabaseEntry]:
-        """The next that have no actors, by name, behind this one; none at the end."""
-        return await self._part("since_us IS NOT NULL", after)
-
-    async def _all(self, which: str) -> list[DatabaseEntry]:
+    async def all(self, *, awake: bool = False) -> list[DatabaseEntry]:
+        """Return all databases, or the awake ones, by name."""
         found: list[DatabaseEntry] = []
-        while part := await self._part(which, found[-1].name if found else ""):
+        while part := await self.page(found[-1].name if found else "", limits.CATALOGUE_PART, awake=awake):
             found += part
         return found
 
-    async def _part(self, which: str, after: str) -> list[DatabaseEntry]:
-        """No answer can hold a million of them, and others wait while one is made."""
-        sql = f"{_ENTRIES} WHERE {which} AND name > ? ORDER BY name LIMIT {limits.CATALOGUE_PART}"
-        return [_entry(row) for row in await self.run(sql, after)]
+    async def page(
+        self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
+    ) -> list[DatabaseEntry]:
+        """Return some databases in the order of their names. See `Registry.page`."""
+        condition, values = _matching(pattern, awake)
+        select = f"{_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
+        return [_entry(row) for row in await self.run(select, after, *values, limit, offset)]
 
-    async def fall_asleep(self, database_id: str, members: Members, since_us: int) -> None:
-        """This database has no actors from here on, and these members; nothing if it had no actors."""
-        await self._run_all(_noted(database_id, members), _asleep(database_id, since_us))
+    async def count(self, pattern: str = "", *, awake: bool = False) -> int:
+        """Return the number of databases that match. The number of all databases needs no scan."""
+        condition, values = _matching(pattern, awake)
+        select = f"SELECT count(*) FROM databases WHERE {condition}"
+        ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
+        assert isinstance(count, int), "the table is STRICT"
+        return count
 
-    async def wake(self, database_id: str) -> None:
-        """This database is to have actors from here on."""
-        await self.run("DELETE FROM asleep WHERE id = ?", database_id)
+    async def extend_replicas(self, regions: Sequence[str]) -> None:
+        """Add the regions to those databases that are not awake and whose replication includes them."""
+        for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
+            before = _regions(replicas)
+            wanted = Replication.parse(str(replication)).wanted({*regions, *before})
+            if not {*wanted} <= {*before}:
+                update = f"UPDATE databases SET replicas = ? WHERE replication = ? AND replicas = ? AND NOT {_AWAKE}"
+                await self.run(update, ",".join(wanted), replication, replicas)
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Removes a database, for good: its name is free, and its id is noted among those that are deleted."""
@@ -186,7 +207,6 @@ class Catalogue:
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
             Statement("DELETE FROM forks WHERE id = ?", (entry.database_id,)),
-            Statement("DELETE FROM asleep WHERE id = ?", (entry.database_id,)),
             Statement("DELETE FROM rebuilt WHERE id = ?", (entry.database_id,)),
         )
 
@@ -198,15 +218,14 @@ class Catalogue:
     async def untold(self) -> list[Deleted]:
         """Of these the first that followers may not know of, not too many at once."""
         rows = await self.run(
-            "SELECT id, members, deleted_us FROM deleted WHERE id NOT IN (SELECT id FROM told) "
-            "ORDER BY deleted_us LIMIT ?",
+            "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_PART,
         )
         return [_deleted(row) for row in rows]
 
     async def note_told(self, database_id: str) -> None:
         """All followers know that this database is deleted."""
-        await self.run("INSERT OR IGNORE INTO told (id) VALUES (?)", database_id)
+        await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def last_deleted(self, name: str) -> Former | None:
         """The database of this id, or the last one of this name, that was deleted and not brought back."""
@@ -234,11 +253,12 @@ class Catalogue:
         """Cold storage has nothing of this deleted database; if followers have not either, only the id stays of one
         that was brought back.
         """
-        of_told = "DELETE FROM {} WHERE id = ? AND id IN (SELECT id FROM told)"
         await self._run_all(
-            Statement(of_told.format("deleted"), (database_id,)),
-            Statement(f"{of_told.format('former')} AND became = ''", (database_id,)),
-            Statement("DELETE FROM told WHERE id = ?", (database_id,)),
+            Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
+            Statement(
+                "DELETE FROM former WHERE id = ?1 AND became = '' AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = ?1)",
+                (database_id,),
+            ),
         )
 
     async def was_rebuilt_for(self, system_id: str) -> bool:
@@ -254,7 +274,7 @@ class Catalogue:
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_all(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
-            Statement("UPDATE databases SET members = NULL", ()),
+            Statement(f"UPDATE databases SET {_WITHOUT_LOG}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
         )
@@ -263,32 +283,40 @@ class Catalogue:
         """As `rebuild`, of this database alone."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_all(
-            Statement("UPDATE databases SET members = NULL WHERE id = ?", (database_id,)),
+            Statement(f"UPDATE databases SET {_WITHOUT_LOG} WHERE id = ?", (database_id,)),
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
     async def run(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
-        """Runs one statement; its rows. Raises its error."""
-        return await self._run_all(Statement(sql, params))
+        """Run one statement and return its rows. A SELECT runs on a read connection."""
+        return await self._run_all(Statement(sql, params), expect_read=sql.startswith("SELECT"))
 
-    async def _run_all(self, *statements: Statement) -> Sequence[tuple[Value, ...]]:
-        """Runs these in one transaction; the rows of the last."""
+    async def _run_all(
+        self, *statements: Statement, expect_read: bool = False
+    ) -> Sequence[tuple[Value, ...]]:
+        """Run statements in one transaction, and return the rows of the last."""
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
         seconds = DEFAULT_CONFIG.query_seconds
-        answer = await self._ask(Query(self._database_id, mode, statements, "", seconds, True))
+        query = Query(self._database_id, mode, statements, "", seconds, True, expect_read=expect_read)
+        answer = await self._ask(query)
+        if expect_read and answer == NEEDS_WRITER:
+            return await self._run_all(*statements)
         if isinstance(answer, Failure):
             raise from_failure(answer)
         return answer.results[-1].rows
 
 
-def _noted(database_id: str, members: Members, only_if: str = "TRUE") -> Statement:
-    """Writes its members, unless it is one that waits for its first ones."""
-    update = f"UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND {only_if}"
-    return Statement(update, (msgspec.msgpack.encode(members), database_id))
+def _matching(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
+    condition = _AWAKE if awake else "TRUE"
+    return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
 
 
-def _asleep(database_id: str, since_us: int) -> Statement:
-    return Statement("INSERT OR IGNORE INTO asleep (id, since_us) VALUES (?, ?)", (database_id, since_us))
+def _encoded(members: Members | None) -> bytes | None:
+    return None if members is None else msgspec.msgpack.encode(members)
+
+
+def _regions(text: Value) -> tuple[str, ...]:
+    return tuple(one for one in str(text).split(",") if one)
 
 
 def _deleted(row: Sequence[Value]) -> Deleted:
@@ -324,17 +352,22 @@ def _fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
 
 
 def _entry(row: tuple[Value, ...]) -> DatabaseEntry:
-    database_id, name, members, region, replicas, replication, created_us, *fork, asleep_us, rebuilt = row
+    database_id, name, members, region, replicas, replication, created_us = row[:7]
+    state_name, placement, hosts, *fork, rebuilt = row[7:]
     assert isinstance(created_us, int), "the table is STRICT"
-    return DatabaseEntry(
+    state = DatabaseState(str(state_name))
+    entry = DatabaseEntry(
         str(database_id),
         str(name),
         _members(members),
         str(region),
-        tuple(one for one in str(replicas).split(",") if one),
+        _regions(replicas),
         str(replication),
         created_us,
         _fork(*fork),
-        asleep_us is not None,
+        not state.is_awake,
         _rebuilt(rebuilt),
+        str(placement),
+        state=state,
     )
+    return entry if hosts == "{}" else entry.in_hosts(msgspec.json.decode(str(hosts), type=dict[str, str]))

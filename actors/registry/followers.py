@@ -19,12 +19,16 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
+from raylite.policies.lru import SqlCache
 from raylite.policies.placement import choose_followers
 from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.regions import Regions
-from raylite.policies.system import Site
+from raylite.policies.system import Node, Site
 
 Clock = Callable[[], float]
+
+_REMEMBERED_LOGS = 4096
+"""New logs that are known to exist, so that a database's first wake need not create its log again."""
 
 
 class Surveyor:
@@ -44,6 +48,7 @@ class Surveyor:
         self._seen = {site.node for site in sites}
         self._silent, self._again_at = set[str](), 0.0
         self._few_since: float | None = None
+        self._nodes: Sequence[Node] = ()
 
     async def look(self) -> None:
         """Does what is needed now; does not raise, but says in `problems` what went wrong, until it does not again."""
@@ -52,19 +57,25 @@ class Surveyor:
         except Error as error:
             self.problems = (f"could not check the nodes and their followers: {error.summary}",)
 
-    async def regions(self) -> tuple[str, ...]:
-        """The regions that have nodes, or the virtual ones."""
+    async def nodes(self, *, cached: bool = False) -> Sequence[Node]:
+        """Return the live nodes. With `cached` they may be those of the last `look`, which saves a call to Ray."""
+        if not (cached and self._nodes):
+            self._nodes = await self._cluster.nodes()
+        return self._nodes
+
+    async def regions(self, *, cached: bool = False) -> tuple[str, ...]:
+        """Return the regions that have nodes, or the virtual ones."""
         if self._virtual:
             return self._virtual
-        return tuple(dict.fromkeys(node.region for node in await self._cluster.nodes()))
+        return tuple(dict.fromkeys(node.region for node in await self.nodes(cached=cached)))
 
-    async def present(self) -> tuple[Site, ...]:
-        """Sites on nodes that are alive."""
-        alive = {node.id for node in await self._cluster.nodes()}
+    async def present(self, *, cached: bool = False) -> tuple[Site, ...]:
+        """Return the sites on live nodes."""
+        alive = {node.id for node in await self.nodes(cached=cached)}
         return tuple(site for site in self.sites if site.node in alive)
 
     async def _look(self) -> None:
-        alive = {node.id for node in await self._cluster.nodes()}
+        alive = {node.id for node in await self.nodes()}
         there = [site for site in self.sites if site.node in alive]
         await self._cluster.start_followers(there)
         if self._virtual:
@@ -92,13 +103,14 @@ class Enlistment:
     def __init__(self, followers: FollowerCalls, surveyor: Surveyor, regions: Regions) -> None:
         self._followers, self._surveyor, self._regions = followers, surveyor, regions
         self._telling: set[asyncio.Task[Member | None]] = set()
+        self._founded: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)
 
     async def join(self, entry: DatabaseEntry) -> Members:
         """Five followers that have all joined; who does not answer is passed over while there are enough others.
 
         Raises `Unreachable` if there are not.
         """
-        present = await self._surveyor.present()
+        present = await self._surveyor.present(cached=True)
         silent: set[str] = set()
         while True:
             left = [site for site in present if site.follower not in silent]
@@ -107,11 +119,13 @@ class Enlistment:
             if len(members) == limits.FOLLOWERS:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
-            if len(present) - len(silent) < limits.FOLLOWERS:
+            present = await self._surveyor.present()
+            usable = sum(site.follower not in silent for site in present)
+            if usable < limits.FOLLOWERS:
                 raise Unreachable(
                     f"the followers of database {entry.name!r}",
                     f"a new or recovered database needs {limits.FOLLOWERS} followers that respond and have free "
-                    f"disk space, but raylite found only {len(present) - len(silent)}",
+                    f"disk space, but raylite found only {usable}",
                     "Run `raylite status` to find followers that are down or have a full disk, then try again.",
                 )
 
@@ -136,8 +150,8 @@ class Enlistment:
     async def found(self, entry: DatabaseEntry) -> None:
         """A quorum of the members has the log's base from here on; raises `Unreachable`.
 
-        Who does not answer, or hangs, is not waited for: it is told again when the database wakes or is missed, and the
-        log itself names the members to it.
+        Who does not answer, or hangs, is not waited for: it is told again when the primary is missed, and the log
+        itself names the members to it.
         """
         assert entry.members is not None, "members are written before the log is founded"
         everyone, base = entry.members.current, base_of(entry, entry.members)
@@ -160,11 +174,19 @@ class Enlistment:
                 f"only {len(founded)} of {len(everyone)} respond and hold the log, which is not a quorum",
                 "Run `raylite status` to find the missing followers, and try again when they are back.",
             )
+        if len(founded) + len(left) == len(everyone):
+            self._founded.put(entry.database_id, entry.members)
+
+    async def found_once(self, entry: DatabaseEntry) -> None:
+        """As `found`, unless that has succeeded recently and no member has failed to respond."""
+        if self._founded.get(entry.database_id, None) != entry.members:
+            await self.found(entry)
 
     async def _found(self, member: Member, message: m.Found) -> Member | None:
         with contextlib.suppress(Error):
             if isinstance(await self._followers.enlist(member.follower, message), m.Founded):
                 return member
+        self._founded.put(message.database, None)
         return None
 
 
@@ -222,13 +244,20 @@ class FollowerCalls:
         """What a member holds of this database; raises an `Error`."""
         return await self.ask(member.follower, m.Inspect(database_id))
 
+    async def responding(self, followers: Sequence[str]) -> list[str]:
+        """Return those of the followers that respond to a probe."""
+        probes = (asyncio.wait_for(self.ask(one, m.Inspect(self._own)), PROBE_SECONDS) for one in followers)
+        answers = await asyncio.gather(*probes, return_exceptions=True)
+        return [
+            one
+            for one, answer in zip(followers, answers, strict=True)
+            if not isinstance(answer, BaseException)
+        ]
+
     async def node_answers(self, node: str) -> bool:
         """Whether a follower there does, any answer will do; where there is none, nothing is known against the node."""
         there = [site.follower for site in self._surveyor.sites if site.node == node]
-        asked = [self.ask(one, m.Inspect(self._own)) for one in there]
-        waits = (asyncio.wait_for(one, PROBE_SECONDS) for one in asked)
-        answers = await asyncio.gather(*waits, return_exceptions=True)
-        return not there or any(not isinstance(one, BaseException) for one in answers)
+        return not there or bool(await self.responding(there))
 
 
 def _hang_up(dial: asyncio.Task[Connection]) -> None:

@@ -1,62 +1,108 @@
-"""Which actors should live, how many nodes may be lost, and which followers hold which databases, as they say."""
+"""Reports which actors should run, and how many nodes the system can lose."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Final
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.waking import Ask, lacking
+from raylite.actors.registry.audit import FollowerAudit, followers_of, lacking
+from raylite.actors.registry.databases import Databases
+from raylite.actors.registry.followers import FollowerCalls, Surveyor
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error
+from raylite.policies.errors import Error, Unavailable
 from raylite.policies.placement import crowded, tolerated_nodes
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.status import Overview
-from raylite.policies.system import REGISTRY, Site, primary_name, replica_name
+from raylite.policies.system import REGISTRY, Site
 
-
-async def overview_of(
-    entries: Sequence[DatabaseEntry],
-    followers: Sequence[Site],
-    present: Sequence[Site],
-    registry: tuple[str, Members],
-    dial: Dial,
-    ask: Ask,
-) -> Overview:
-    """That of a system. followers: all; present: those on nodes that live; registry: its database's id, and members."""
-    members = [entry.members for entry in entries if entry.members is not None]
-    named = {one.follower for some in (*members, registry[1]) for one in some.everyone}
-    named |= {site.follower for site in present}  # who was replaced everywhere is not missed
-    actors = [REGISTRY, *(site.follower for site in followers if site.follower in named)]
-    awake, asleep = [one for one in entries if not one.asleep], [one for one in entries if one.asleep]
-    for entry in awake:
-        actors += [primary_name(entry.name), *(replica_name(entry.name, one) for one in entry.replicas)]
-    databases = {entry.database_id: entry.members for entry in awake if entry.members is not None}
-    held = list((await holders(dial, databases | dict([registry]))).values())
-    missing = await lacking(ask, asleep)
-    for entry in asleep:
-        if entry.members is None:
-            continue  # its creation was cut off: there is nothing to lose
-        names = [one.follower for one in entry.members.current]
-        answering = {one: lost for one in names if (lost := missing[one]) is not None}
-        held.append({one for one, lost in answering.items() if entry.database_id not in lost})
-    tolerated = {
-        tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
-        for names in map(frozenset, held)
-    }
-    whole = {frozenset(names) for names in held if len(names) == limits.FOLLOWERS}
-
-    def is_crowded() -> bool:
-        return any(crowded("", present, names, "", Regions()) for names in whole)
-
-    return Overview(tuple(actors), min(tolerated), len(asleep), await asyncio.to_thread(is_crowded))
-
+CHECKED_DATABASES: Final = 100
+"""Databases, besides the dedicated ones, whose followers an overview asks. For further ones it relies on the audit."""
 
 Dial = Callable[[str], Awaitable[Connection]]
+
+
+class Overviews:
+    """Builds overviews, in a time that does not depend on the number of databases."""
+
+    def __init__(
+        self,
+        databases: Databases,
+        surveyor: Surveyor,
+        followers: FollowerCalls,
+        audit: FollowerAudit,
+        dial: Dial,
+    ) -> None:
+        self._databases, self._surveyor, self._followers = databases, surveyor, followers
+        self._audit, self._dial = audit, dial
+        self._first: Sequence[DatabaseEntry] = ()
+        self._total = 0
+        self._judged: tuple[object, tuple[int, bool]] = None, (0, False)
+
+    async def build(
+        self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
+    ) -> Overview:
+        """Return the overview. Without a quorum it uses the last known catalogue, to show which actors are down."""
+        present, catalogue, awake = (
+            await self._surveyor.present(),
+            self._databases.catalogue,
+            self._databases.awake,
+        )
+        if has_quorum:
+            with contextlib.suppress(Unavailable):
+                self._first, self._total = (
+                    await catalogue.page("", CHECKED_DATABASES),
+                    await catalogue.count(),
+                )
+        dedicated = [awake.by_name[name] for name in sorted(awake.dedicated)]
+        entries = [one for one in (*self._first, *dedicated) if one.members is not None]
+        running = {one.database_id: one.members for one in entries if one.members and not one.asleep}
+        audited = self._audit.holder_sets if self._total > len(self._first) else set[frozenset[str]]()
+        asleep = [one for one in entries if one.asleep]
+        found, missing, responding = await asyncio.gather(
+            holders(self._dial, running | {registry_id: members}),
+            lacking(self._followers.ask, asleep),
+            self._followers.responding([site.follower for site in present] if audited else ()),
+        )
+        held = {frozenset(names) for names in found.values()}
+        for entry in asleep:
+            lost = ((one, missing[one]) for one in followers_of(entry.members))
+            held.add(frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids))
+        held |= {names.intersection(responding) for names in audited}
+        if self._judged[0] != (held, present):
+            self._judged = (held, present), await asyncio.to_thread(_judge, held, present)
+        tolerated, is_crowded = self._judged[1]
+
+        # A follower that was replaced everywhere, and whose node is gone, is not missed.
+        named = {
+            one.follower
+            for some in (members, *(one.members for one in entries))
+            if some
+            for one in some.everyone
+        }
+        named = named.union((site.follower for site in present), *audited)
+        actors = (
+            REGISTRY,
+            *(site.follower for site in self._surveyor.sites if site.follower in named),
+            *hosts,
+            *(actor for entry in dedicated for actor in entry.copies),
+        )
+        return Overview(actors, tolerated, max(0, self._total - len(awake.by_name)), is_crowded, awake.hosted)
+
+
+def _judge(held: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[int, bool]:
+    """Return the number of nodes that may be lost, and whether some database's followers could spread out."""
+    tolerated = min(
+        tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
+        for names in held
+    )
+    whole = (names for names in held if len(names) == limits.FOLLOWERS)
+    return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
 
 
 async def holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
@@ -92,7 +138,8 @@ def _members_among(found: Mapping[str, m.Holding]) -> set[str]:
 async def _held(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.Holding]:
     connection = await dial(follower)
     try:
-        answers = [await connection.call(m.Inspect(one), limits.CALL_SECONDS) for one in databases]
+        calls = (connection.call(m.Inspect(one), limits.CALL_SECONDS) for one in databases)
+        answers = await asyncio.gather(*calls, return_exceptions=True)
         return [one for one in answers if isinstance(one, m.Holding)]
     finally:
         connection.close()

@@ -66,10 +66,6 @@ class Cluster(Protocol):
         """Start a replica, as `start_primary`."""
         ...
 
-    async def wait_for(self, actor: str, seconds: float) -> None:
-        """Wait until this actor can be asked, a primary until it has opened its database; raises `Unreachable`."""
-        ...
-
     async def kill(self, actor: str) -> None:
         """End the actor of this name for good, if there is one; its name is free then."""
         ...
@@ -80,18 +76,6 @@ class Cluster(Protocol):
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         """What Ray says of the actor of this name now."""
-        ...
-
-    async def status(self, actor: str) -> ActorStatus:
-        """How this actor is; raises `Unreachable` if it does not say within two leases."""
-        ...
-
-    async def settle(self, entry: DatabaseEntry, idle_seconds: float, trims: bool) -> Members | None:
-        """Have its primary give its reign up if nobody needs it, see `Primary.settle`; raises `Unreachable`."""
-        ...
-
-    async def replace_follower(self, actor: str, follower: str) -> None:
-        """Have this primary put another follower in this one's place; raises an `Error`."""
         ...
 
     async def publish(self, table: RoutingTable) -> None:

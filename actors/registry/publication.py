@@ -1,52 +1,74 @@
-"""Sends the routes of the awake databases to the routing actor."""
+"""Sends the routes of the active databases to the routing actor."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from typing import Final
 
-from raylite.actors.registry.catalogue import Catalogue
+from raylite.actors.registry.awake import AwakeDatabases
 from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.versions import Versions
 from raylite.policies import limits
-from raylite.policies.catalogue import RoutingTable
+from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
 
-Epoch = Callable[[], Awaitable[int]]
-"""The registry's epoch, once it can be asked; raises `Unreachable`."""
+_COALESCE_SECONDS: Final = 0.02
+"""Pause after each message, during which changes gather for the next."""
 
 
 class Publication:
-    """Tells the routing actor who serves which database, and never what is older than what it knows."""
+    """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
 
-    def __init__(self, catalogue: Catalogue, cluster: Cluster, epoch: Epoch) -> None:
-        self._catalogue, self._cluster, self._epoch = catalogue, cluster, epoch
-        self._version = 0
+    def __init__(self, awake: AwakeDatabases, cluster: Cluster, versions: Versions) -> None:
+        self._awake, self._cluster, self._versions = awake, cluster, versions
+        self._delivered = 0
+        self._changed: dict[str, None] = {}
         self._silences = 0
-        self._in_turn = asyncio.Lock()
+        self._due, self._sending = asyncio.Event(), asyncio.Lock()
 
-    async def publish(self, name: str = "") -> None:
-        """Tells it of all databases, or what has become of this one; raises an `Error`.
+    def changed(self, name: str) -> None:
+        """Publish a database's route soon."""
+        if self._delivered or self._sending.locked():  # otherwise the next message has every route
+            self._changed[name] = None
+        self._due.set()
 
-        Of one alone only whoever knows all that was said before: else `see_to_routing` tells it everything.
-        """
-        async with self._in_turn:
-            # Taken before the catalogue is read, and above all of an earlier reign: whoever was stopped in between and
-            # goes on later replaces nothing newer.
-            epoch = await self._epoch()
-            before, self._version = self._version, max(self._version + 1, epoch << 32)
-            if name and before >> 32 == epoch:
-                entries, since = await self._catalogue.named(name), before
-            else:
-                entries, since = await self._catalogue.awake(), 0
-            routes = {one.name: one.route for one in entries if one.members is not None and not one.asleep}
-            gone = (name,) if since and name not in routes else ()
-            await self._cluster.publish(RoutingTable(self._version, routes, since=since, gone=gone))
+    async def run(self) -> None:
+        """Publish changes until cancelled."""
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            await self.flush()
+            await asyncio.sleep(_COALESCE_SECONDS if self._delivered else limits.RETRY_SECONDS)
 
-    async def see_to_routing(self) -> None:
-        """Gives the routing actor the table if it has another one, and replaces it if it hangs; does not raise."""
+    async def flush(self) -> None:
+        """Publish the pending changes now. After a failure, `check_routing` repairs the table."""
+        with contextlib.suppress(Error, TimeoutError):
+            async with asyncio.timeout(limits.CALL_SECONDS):
+                await self.publish(whole=False)
+
+    async def publish(self, *, whole: bool = True) -> None:
+        """Send all routes, or the changed ones. Raises an `Error`."""
+        async with self._sending:
+            since, changed, entries = 0 if whole else self._delivered, self._changed, self._awake.by_name
+            if since and not changed:
+                return
+            routes = {
+                name: entries[name].route
+                for name in (changed if since else entries)
+                if name in entries and entries[name].state is DatabaseState.ACTIVE
+            }
+            gone = tuple(name for name in changed if name not in routes) if since else ()
+            table = RoutingTable(self._versions.draw(), routes, since=since, gone=gone)
+            self._changed, self._delivered = {}, 0
+            await self._cluster.publish(table)
+            self._delivered = table.version
+
+    async def check_routing(self) -> None:
+        """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
         try:
-            if await self._cluster.published() != self._version or not self._version:
+            expected = self._delivered
+            if await self._cluster.published() < expected or not (expected or self._sending.locked()):
                 await self.publish()
             self._silences = 0
         except Error:

@@ -1,6 +1,6 @@
-"""The registry: which databases there are, who serves them, and that somebody does.
+"""The registry actor: the control plane, which decides which databases exist and where they run.
 
-Its catalogue is itself a database of this system, so it is as durable as they are. It is on no query's path.
+Its catalogue is itself a database of the system, so it is as durable as the others. It is on no query's path.
 See docs/internals/architecture.md.
 """
 
@@ -8,30 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
+from typing import Final
 
 import msgspec
 
 from raylite.actors.machine import boottime, token_hex, wall_us
-from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.audit import FollowerAudit, followers_of
+from raylite.actors.registry.awake import primary_config, region_of
+from raylite.actors.registry.balancer import Balancer
 from raylite.actors.registry.catalogue import Catalogue
+from raylite.actors.registry.catalogue_primary import CataloguePrimary, PrimaryMethods
 from raylite.actors.registry.databases import Databases
+from raylite.actors.registry.deletion import Deletion
 from raylite.actors.registry.followers import Enlistment, FollowerCalls, Surveyor
-from raylite.actors.registry.overview import overview_of
+from raylite.actors.registry.hibernation import Hibernation
+from raylite.actors.registry.host_supervisor import HostSupervisor
+from raylite.actors.registry.hosts import Hosts
+from raylite.actors.registry.membership import Membership
+from raylite.actors.registry.moves import Moves
+from raylite.actors.registry.overview import CHECKED_DATABASES, Overviews
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
+from raylite.actors.registry.reconciler import Reconciler, with_regions
 from raylite.actors.registry.removal import ColdRemoval, Removal
 from raylite.actors.registry.supervision import Supervision
 from raylite.actors.registry.tokens import TokenBook, TokenMethods
-from raylite.actors.registry.waking import Sleepers, Waking, is_idle
-from raylite.actors.registry_client import Registrar
+from raylite.actors.registry.versions import Versions
+from raylite.actors.registry.waking import Waking
 from raylite.actors.service import Surroundings
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
-from raylite.policies.config import Config, extra_takeover_seconds
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
+from raylite.policies.config import extra_takeover_seconds
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -39,41 +48,43 @@ from raylite.policies.errors import (
     NoQuorum,
     NotAllowed,
     StorageFull,
-    Unavailable,
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.placement import crowded, primary_region
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.replication import Replication
-from raylite.policies.status import ActorStatus, Overview
+from raylite.policies.status import Overview
 from raylite.policies.system import (
-    REGISTRY,
     REGISTRY_DATABASE,
     PrimaryConfig,
     Settings,
     Site,
+    database_of,
     primary_name,
+    replica_name,
 )
 
-OPEN_SECONDS = 30.0
+OPEN_SECONDS: Final = 30.0
 """Time that a caller waits for the catalogue to open, with the default lease."""
 
 
-def _catalogue_settings(settings: Settings) -> Settings:
-    """Return the settings of the catalogue's database, which the limits on users' queries must not restrict.
+class Registry(TokenMethods, PrimaryMethods):
+    """The control plane. Its public coroutine methods are Ray calls.
 
-    The lease must match the followers'. The heap limit is per process, which `raylite.local` shares among all actors.
+    A change commits to the catalogue first. The `Reconciler` then makes the cluster match.
+
+    Args:
+        config: The configuration of the catalogue's primary.
+        settings: The system's settings.
+        around: The cluster as an actor sees it.
+        cluster: Starts, stops and calls actors.
+        sites: Where the followers run.
+        rebuilt: See `SystemRecord`.
     """
-    given = settings.config
-    config = Config(lease_seconds=given.lease_seconds, sqlite_heap_bytes=given.sqlite_heap_bytes)
-    return msgspec.structs.replace(settings, config=config)
-
-
-class Registry(TokenMethods, Primary):
-    """The primary of the catalogue's database, and the rules over it. Its own methods travel as Ray calls."""
 
     def __init__(
         self,
@@ -84,155 +95,251 @@ class Registry(TokenMethods, Primary):
         sites: Sequence[Site],
         rebuilt: Rebuilt | None = None,
     ) -> None:
-        """rebuilt: see `SystemRecord`."""
-        super().__init__(config, _catalogue_settings(settings), around)
-        self._open_seconds = OPEN_SECONDS + extra_takeover_seconds(settings.config)
-        self._cluster, self._is_first = cluster, rebuilt is None
-        self._surveyor = Surveyor(cluster, sites, settings.virtual)
-        self._catalogue = Catalogue(config.database_id, self._query)
-        self._known: Sequence[DatabaseEntry] = ()
-        self.token_book = TokenBook(self._catalogue.run, self.ready)
-        self._followers = followers = FollowerCalls(
-            self.ask_once, self.dial, self._surveyor, config.database_id
+        self.primary = primary = CataloguePrimary(config, settings, around, self, self._open, self._problems)
+        self._id, self._settings, self._cluster = config.database_id, settings, cluster
+        self._is_original, hold = rebuilt is None, primary.hold
+        self._catalogue = catalogue = Catalogue(self._id, primary.execute)
+        self.token_book = TokenBook(catalogue.run, self.ready)
+        self._versions = Versions()
+        self._databases = databases = Databases(catalogue, self._in_doubt)
+        self._awake = databases.awake
+        self._publication = Publication(self._awake, cluster, self._versions)
+
+        self._surveyor = surveyor = Surveyor(cluster, sites, settings.virtual)
+        self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, surveyor, self._id)
+        self._enlistment = enlistment = Enlistment(followers, surveyor, settings.regions)
+        self._rebuilding = Rebuilding(catalogue, settings, self._id, rebuilt, followers.ask)
+        self._hosts = hosts = Hosts(
+            cluster, databases, self._versions, surveyor, followers, settings, hold, self._reported
         )
-        self._enlistment = Enlistment(followers, self._surveyor, settings.regions)
-        self._rebuilding = Rebuilding(self._catalogue, settings, config.database_id, rebuilt, followers.ask)
-        self._databases = Databases(self._catalogue, cluster, self._enlistment, self._rebuilding)
-        self._removal = Removal(self._catalogue, followers.ask, cold=bool(settings.cold))
-        self._cold_removal = ColdRemoval(
-            self._catalogue, self._removal, settings, self._time_us, is_foreign=self._has_foreign_archive
+        self._reconciler = reconciler = Reconciler(
+            databases,
+            cluster,
+            hosts,
+            surveyor,
+            enlistment,
+            self._rebuilding,
+            self._publication,
+            settings.config,
+            hold,
         )
+
+        self._waking = Waking(databases, reconciler, cluster, surveyor, hold)
+        self._audit = FollowerAudit(
+            catalogue.page, self._present, followers.ask, self._repair, self._waking.width
+        )
+        self._hibernation = Hibernation(
+            databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.note
+        )
+        self._membership = Membership(databases, cluster, enlistment, self._waking, self._hibernation, hold)
+        moves = Moves(databases, reconciler, hosts, cluster)
+        self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, hold)
         self._supervision = Supervision(
             cluster,
-            self._databases.config_of,
+            primary_config,
             followers.inspect,
             followers.node_answers,
-            self._databases.unchanged,
-            self._enlistment.found,
+            databases.unchanged,
+            enlistment.found,
             config=settings.config,
         )
-        self._waking = Waking(self._catalogue, self._databases, cluster, self._announce, self.hold)
-        self._sleepers = Sleepers(
-            self._catalogue.asleep, self._present, self._followers.ask, self._heal, self._waking.width
+        self._deletion = Deletion(databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold))
+        self._removal = Removal(catalogue, followers.ask, cold=bool(settings.cold))
+        self._cold_removal = ColdRemoval(
+            catalogue, self._removal, settings, primary.time_us, is_foreign=primary.has_foreign_archive
         )
-        self._publication = Publication(self._catalogue, cluster, self.ready)
-        self._ready = asyncio.Event()
-        self._decided = asyncio.Event()
-        self._unopened: StorageFull | UnsupportedVersion | None = None
-        self._due, self._deleted = asyncio.Event(), asyncio.Event()
-        self._regions = set[str]()
+        self._overviews = Overviews(databases, surveyor, followers, self._audit, primary.dial)
+
+        self._is_open, self._decided = False, asyncio.Event()
+        self._open_error: StorageFull | UnsupportedVersion | None = None
+        self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
-        self.hold(self._look_around())
+        hold(self._survey())
 
-    def _actor_name(self) -> str:
-        return REGISTRY
-
-    async def status(self) -> ActorStatus:
-        """How its database is, and what it could not do for others."""
-        found = await super().status()
-        failure = self._unopened
-        unopened = f"cannot open the catalogue: {failure.summary}. {failure.advice}" if failure else ""
-        own = (unopened, self._rebuilding.problem, self._cold_removal.problem)
-        others = (*filter(None, own), *self._surveyor.problems, *self._databases.problems)
-        return msgspec.structs.replace(found, problems=(*found.problems, *others))
+    def fence(self) -> None:
+        """See `Service.fence`."""
+        self.primary.fence()
 
     async def stop(self) -> None:
-        """See `Primary.stop`."""
+        """Stop the background tasks and the catalogue's primary. Other actors keep running."""
         self._followers.close()
-        await super().stop()
+        await self.primary.stop()
 
-    # The reign
-
-    async def on_open(self) -> None:
-        """Brings the catalogue's schema up; then what was begun is finished, and whoever does not live is started."""
-        while not self._ready.is_set():
-            try:
-                await self._catalogue.prepare()
-                await self._rebuilding.run()
-                await self._databases.review()
-                self._unopened = None
-                self._ready.set()
-                self._decided.set()
-            except NoQuorum:  # of the followers that it was opened with some have just gone
-                await asyncio.sleep(limits.RETRY_SECONDS)
-            except (StorageFull, UnsupportedVersion) as error:  # a restart would not help: tell callers why
-                self._unopened = error
-                self._decided.set()
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
-        self._due.set()
-        self.hold(self._remove())
-        self.hold(self._cold_removal.run())
-        self.hold(self._sleepers.run())
+    # Startup and background tasks
 
     async def ready(self) -> int:
-        """Returns the reign's epoch once the registry can be asked; raises `Unreachable` after a while.
+        """Return the catalogue's epoch once it is open, or raise `Unreachable`.
 
-        Without a quorum it waits for one as routers do for other databases: killed followers are soon back.
+        Without a quorum, wait a while for one: killed followers are soon back.
         """
+        await self._wait_until_open()
+        until = boottime() + limits.CONFIRM_SECONDS
+        while not self.primary.has_quorum() and boottime() < until:  # noqa: ASYNC110 - no event marks a quorum
+            await asyncio.sleep(limits.RETRY_SECONDS)
+        return self.primary.epoch
+
+    async def _wait_until_open(self) -> None:
         try:
-            async with asyncio.timeout(self._open_seconds):
+            async with asyncio.timeout(OPEN_SECONDS + extra_takeover_seconds(self._settings.config)):
                 await self._decided.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
             doing = found or (
-                "the registry is still starting" if self.relay else "another process has locked its directory"
+                "the registry is still starting"
+                if self.primary.relay
+                else "another process has locked its directory"
             )
             raise Unreachable(
                 "the registry", f"the catalogue of databases is not open yet ({doing})"
             ) from None
-        if self._unopened is not None:
-            raise self._unopened.with_traceback(None)
-        until = boottime() + limits.CONFIRM_SECONDS
-        while boottime() < until:
-            if self._has_quorum():
+        if self._open_error is not None:
+            raise self._open_error.with_traceback(None)
+
+    async def _open(self) -> None:
+        while True:
+            try:
+                await self._catalogue.prepare()
+                await self._rebuilding.run()
+                await self._databases.load()
+                is_large = await self._catalogue.count() > CHECKED_DATABASES
                 break
-            await asyncio.sleep(limits.RETRY_SECONDS)
-        return self.relay.core.epoch if self.relay else 0
+            except NoQuorum:  # followers have gone since the takeover
+                await asyncio.sleep(limits.RETRY_SECONDS)
+            except (
+                StorageFull,
+                UnsupportedVersion,
+            ) as error:  # a restart would not help, so tell callers why
+                self._open_error = error
+                self._decided.set()
+                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+        self._versions.epoch = self.primary.epoch
+        await self._reconciler.adopt()
+        for entry in self._awake.by_name.values():
+            self._audit.note(entry.members)
+        self._is_open, self._open_error = True, None
+        self._decided.set()
+        self._survey_due.set()
+        for task in (
+            self._publication.run(),
+            self._balancer.run(),
+            self._remove_deleted(),
+            self._cold_removal.run(),
+            self._audit.run(at_once=is_large),
+        ):
+            self.primary.hold(task)
 
-    async def _has_foreign_archive(self) -> bool:
-        return self.archiving is not None and await self.archiving.foreign_entry() is not None
+    def _problems(self) -> tuple[str, ...]:
+        error = self._open_error
+        unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
+        own = (unopened, self._rebuilding.problem, self._cold_removal.problem)
+        return (*filter(None, own), *self._surveyor.problems, *self._reconciler.problems)
 
-    def _has_quorum(self) -> bool:
-        leader = self.relay.core.leader if self.relay else None
-        return leader is None or leader.voters.has_quorum(boottime())
+    def _in_doubt(self, name: str) -> None:
+        self._reconciler.schedule(name)
+        self._balancer.check(name)
 
-    async def _look_around(self) -> None:
-        """Sees to the followers, also while this waits for a quorum of its own; once it is open, to all others."""
-        finishing: asyncio.Task[None] | None = None
+    def _reported(self, host: HostSupervisor, report: HostReport) -> None:
+        self._balancer.reported(host, report)
+        self._hibernation.reported(host.name, report)
+
+    async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
+        await self._membership.repair(entry, gone)
+
+    async def _present(self) -> set[str]:
+        return {site.follower for site in await self._surveyor.present()}
+
+    async def _survey(self) -> None:
+        """Keep the followers running, even without a quorum. Once open, also watch routing and new regions."""
+        served: set[str] = set()
+        extending: asyncio.Task[None] | None = None
+
+        async def extend() -> None:
+            nonlocal served
+            with contextlib.suppress(Error):  # the next round tries again
+                regions = await self._surveyor.regions(cached=True)
+                if not served.issuperset(regions):
+                    await self._extend_replicas(regions)
+                served = {*regions}
+
         while True:
-            self._due.clear()
+            self._survey_due.clear()
             await self._surveyor.look()
-            if self._ready.is_set():
-                await self._publication.see_to_routing()
-                if finishing is None or finishing.done():  # databases without a quorum take long
-                    finishing = self.hold(self._finish())
+            if self._is_open:
+                await self._publication.check_routing()
+                if extending is None or extending.done():
+                    extending = self.primary.hold(extend())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.LOOK_SECONDS):
-                    await self._due.wait()
+                    await self._survey_due.wait()
 
-    async def _finish(self) -> None:
-        """Starts whoever is to live and does not, then also in regions that had no node at the last look."""
-        await self._databases.finish()
-        with contextlib.suppress(Error):  # else with the next look
-            regions = {*await self._surveyor.regions()}
-            if not regions <= self._regions:
-                await self._databases.reach(tuple(regions))
-                await self._databases.finish()
-            self._regions = regions
-        while self._databases.reached:
-            await self._announce(self._databases.reached.pop())
+    async def _extend_replicas(self, regions: Sequence[str]) -> None:
+        await self._catalogue.extend_replicas(regions)
+        for seen in [*self._awake.by_name.values()]:
+            if with_regions(seen, regions).replicas != seen.replicas:
+                with contextlib.suppress(DatabaseNotFound):
+                    async with self._databases.unchanged(seen) as entry:
+                        await self._databases.commit(with_regions(entry, regions))
+                    self._reconciler.schedule(entry.name)
 
-    async def _remove(self) -> None:
-        """Has followers let go of deleted databases; there may be many, and a follower that hangs."""
+    async def _remove_deleted(self) -> None:
         while True:
-            self._deleted.clear()
-            with contextlib.suppress(Error):
-                await self._removal.run(await self._present(), self._time_us())
+            self._removal_due.clear()
+            if self._removal.due:
+                with contextlib.suppress(Error):
+                    await self._removal.run(await self._present(), self.primary.time_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.LOOK_SECONDS):
-                    await self._deleted.wait()
+                    await self._removal_due.wait()
 
-    # The catalogue
+    # Reading the catalogue
+
+    async def lookup(self, name: str) -> DatabaseEntry:
+        """Return the database with this id or name, and finish its creation if needed. Raises `DatabaseNotFound`."""
+        await self.ready()
+        entry = await self._catalogue.resolve(name)
+        if entry.members is not None:
+            return entry
+        async with self._databases.unchanged(entry) as entry:
+            if entry.state is not DatabaseState.RECOVERING:
+                return await self._reconciler.enlist(entry)
+            await self._reconciler.reconcile(entry.name)
+            return await self._databases.get(entry.name)
+
+    async def databases(self) -> list[DatabaseEntry]:
+        """Return all databases, by name. Use `page` if there may be many."""
+        await self.ready()
+        return await self._catalogue.all()
+
+    async def page(
+        self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False
+    ) -> DatabasePage:
+        """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`.
+
+        An empty pattern matches every name. `offset` skips matches, and `awake` leaves out hibernating databases.
+        """
+        await self.ready()
+        entries = await self._catalogue.page(
+            after, max(0, limit), pattern=pattern, offset=offset, awake=awake
+        )
+        return DatabasePage(tuple(entries), await self._catalogue.count(pattern, awake=awake))
+
+    async def locate(self, actor: str) -> str:
+        """Return the host of a primary or replica, or "" if it is not a guest. This needs no quorum."""
+        await self._wait_until_open()
+        return self._awake.host_of(actor)
+
+    async def overview(self) -> Overview:
+        """Return the actors that should run, and how many nodes may be lost."""
+        if has_quorum := self.primary.has_quorum():
+            try:
+                await self._wait_until_open()
+            except Unreachable:  # the caller wants to know which actors are down
+                has_quorum = False
+        return await self._overviews.build(
+            self._id, self.primary.members, self._hosts.names, has_quorum=has_quorum
+        )
+
+    # Changing databases
 
     async def create(
         self,
@@ -245,42 +352,57 @@ class Registry(TokenMethods, Primary):
         former: str = "",
         placement: str = "auto",
     ) -> DatabaseEntry:
-        """A new database, which the first query wakes; raises `DatabaseExists`, `InvalidName`, or `Unreachable`.
+        """Create a database, which its first query wakes. A fork is woken at once.
 
-        location_hint, near: a region or ""; the first that there is wins. replication: see `DatabaseEntry`.
-        database_id, fork: of a fork, for which cold storage has what it begins with; its primary is started. If it
-        fails half-way the name is taken, and the next `lookup` or `wake` completes it. former: id of the deleted one
-        that this brings back.
+        If too few followers respond the name is taken nevertheless, and the next `lookup` or `wake` finishes the work.
+
+        Args:
+            name: The database's name.
+            location_hint: The region for the primary, or "".
+            near: The caller's region, which is used without a hint.
+            replication: See `DatabaseEntry`.
+            database_id: The id of a fork, whose first state is in cold storage already.
+            fork: The origin of a fork.
+            former: The id of the deleted database that this one restores.
+            placement: A `PlacementMode`.
+
+        Raises:
+            DatabaseExists: The name is taken.
+            InvalidName: The name, the hint or a region of `replication` is invalid.
+            Unreachable: Too few followers respond.
         """
         database_name(name)
+        mode = PlacementMode.parse(placement)
         await self.ready()
-        regions = await self._surveyor.regions()
-        region = primary_region(location_hint or None, near, regions, self.settings.regions) or regions[0]
-        wanted = Replication.parse(replication).wanted(regions)
-        database_id = database_id or token_hex(16)
-        entry = DatabaseEntry(database_id, name, None, region, wanted, replication, wall_us(), fork)
-        entry = await self._databases.create(entry, former)
+        regions = await self._surveyor.regions(cached=True)
+        if (location_hint or near) not in ("", *regions):  # its first node may have just joined
+            regions = await self._surveyor.regions()
+        region = primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
+        replicas = Replication.parse(replication).wanted(regions)
+        entry = DatabaseEntry(
+            database_id or token_hex(16), name, None, region, replicas, replication, wall_us(), fork,
+            asleep=True, placement=mode.value, state=DatabaseState.CREATING,
+        )  # fmt: skip
+        async with self._databases.locked(name):
+            if await self._catalogue.named(name):  # before followers create logs for it
+                raise DatabaseExists(name)
+            try:
+                entry = msgspec.structs.replace(entry, members=await self._enlistment.join(entry))
+            except Unreachable:
+                await self._catalogue.insert(entry, former)
+                raise
+            await self._catalogue.insert(entry, former)
+            self._audit.note(entry.members)
+            await self._enlistment.found(entry)
         return entry if fork is None else await self.wake(name)
 
-    async def lookup(self, name: str) -> DatabaseEntry:
-        """The database of this id, or name; raises `DatabaseNotFound`."""
-        await self.ready()
-        entry = await self._catalogue.find(name) or await self._catalogue.successor(name)
-        entry = entry or await self._catalogue.get(name)
-        return entry if entry.members is not None else await self._databases.complete(entry.name)
-
-    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
-        """Sets where this database has replicas, see `DatabaseEntry`; raises `DatabaseNotFound`, `InvalidName`."""
-        await self.ready()
-        wanted = Replication.parse(replication).wanted(await self._surveyor.regions())
-        entry = await self._databases.replicate(name, replication, wanted)
-        await self._announce(name)
-        return entry
-
     async def wake(self, name: str) -> DatabaseEntry:
-        """The database of this name, whose primary is started if it is asleep, and which routers are told of then.
+        """Return a database's active entry, and start its primary if it hibernates. The primary may not be open yet.
 
-        Returns before that is up. Raises `DatabaseNotFound`, `Unreachable`: it may have been started, or has to wait.
+        Raises:
+            DatabaseNotFound: The database does not exist.
+            Overloaded: The hosts of its region are full.
+            Unreachable: The database must wait for its turn, or may have been started.
         """
         await self.ready()
         return await self._waking.wake(name)
@@ -288,127 +410,67 @@ class Registry(TokenMethods, Primary):
     async def rest(self, database_id: str) -> bool:
         """See `Registrar.rest`."""
         await self.ready()
-        entry = await self._catalogue.find(database_id)
-        seconds = self.settings.hibernate_seconds
-        is_short = (
-            seconds < 2 * limits.COLD_TRIM_SECONDS
-        )  # or no reign would last until followers are trimmed
-        return entry is not None and await self._lay_to_rest(entry, seconds, trims=is_short)
-
-    async def _lay_to_rest(self, entry: DatabaseEntry, seconds: float, *, trims: bool) -> bool:
-        """Whether nobody has asked for anything for so long, and this database's actors were ended."""
-        if not await is_idle(self._cluster, entry, seconds):
+        entry = self._awake.by_id(database_id)
+        if entry is None or not await self._hibernation.hibernate_if_due(entry):
             return False
-        members = await self._cluster.settle(entry, seconds, trims)
-        until = boottime() + limits.SETTLED_SECONDS / 2  # then it starts anew, before long
-        if members is None or not await self._databases.fall_asleep(entry, members, self._time_us(), until):
-            return False
-        await self._announce(entry.name)
+        await self._publication.flush()
         return True
 
-    async def databases(self) -> list[DatabaseEntry]:
-        """All databases, by name."""
+    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
+        """Set where a database has replicas. See `DatabaseEntry`. Raises `DatabaseNotFound` or `InvalidName`."""
         await self.ready()
-        return await self._catalogue.all()
-
-    async def page(
-        self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False
-    ) -> DatabasePage:
-        """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`.
-
-        An empty pattern matches every name. `offset` skips matches, and `awake` leaves out hibernating databases.
-        """
-        found = [
-            one
-            for one in await self.databases()
-            if fnmatchcase(one.name, pattern or "*") and not (awake and one.asleep)
-        ]
-        return DatabasePage(
-            tuple([one for one in found if one.name > after][offset : offset + limit]), len(found)
-        )
-
-    async def locate(self, actor: str) -> str:
-        """Return the host of a primary or replica, or "" if it is not a guest."""
-        return ""
+        replicas = Replication.parse(replication).wanted(await self._surveyor.regions())
+        async with self._databases.locked(name):
+            entry = await self._databases.get(name)
+            changed = msgspec.structs.replace(entry, replication=replication, replicas=replicas)
+            await self._databases.commit(changed.in_hosts(entry.hosts))
+            with contextlib.suppress(Error):  # it goes on in the background
+                await self._reconciler.reconcile(name)
+            entry = await self._databases.get(name)
+        await self._publication.flush()
+        return entry
 
     async def set_placement(self, name: str, placement: str) -> DatabaseEntry:
         """Set a database's `PlacementMode`. An awake database moves in the background."""
-        return await self.lookup(name)
+        mode = PlacementMode.parse(placement)
+        await self.ready()
+        async with self._databases.locked(name):
+            entry = await self._databases.get(name)
+            entry = await self._databases.commit(msgspec.structs.replace(entry, placement=mode.value))
+        self._balancer.check(name)
+        return entry
 
     async def open_replica(self, name: str, region: str) -> None:
         """Start a replica that waits for the first session read in its region. Do nothing for any other."""
-
-    async def recovered(self) -> Recovery:
-        """Which databases were rebuilt from cold storage alone, and up to where."""
         await self.ready()
-        return await self._rebuilding.report()
-
-    async def recover(self, name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
-        """Rebuilds a database that has lost its quorum from cold storage, and from the longest log that is left.
-
-        gone: followers that are lost for good, by name. Returns up to where; raises `DatabaseNotFound`, `NotAllowed`
-        while a quorum holds it or may do so, and what cold storage raises: then nothing has changed.
-        """
-        await self.ready()
-        async with self._recovering:  # one would drop what the other has rescued
-            entry = await self._catalogue.get(name)
-            present = await self._present()
-            rebuilt = await self._rebuilding.decide(entry, present, gone)
-            await self._databases.begin_again(
-                entry, rebuilt, lambda now: self._rebuilding.look(now, present, gone)
-            )
-        return RebuiltDatabase(name, entry.database_id, rebuilt)
+        if (entry := self._databases.active(name)) and region in entry.on_demand:
+            async with self._databases.locked(name):
+                if (entry := self._databases.active(name)) and region in entry.on_demand:
+                    await self._reconciler.open_replica(entry, region)
 
     async def delete(self, name: str, database_id: str = "") -> None:
-        """Removes a database for good: its name is free, its actors end, soon its files go.
+        """Delete a database. Its acknowledged writes reach cold storage first, if that responds in time.
 
-        Raises `DatabaseNotFound`, if an id is given also for another database of this name. All that was acknowledged
-        is in cold storage then, if that answers soon: see `undelete`.
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
         """
         await self.ready()
-        is_deleted = False
         try:
-            while not is_deleted:
-                entry = await self._catalogue.get(name)
-                if database_id not in ("", entry.database_id):
-                    raise DatabaseNotFound(name)
-                database_id = entry.database_id  # its name may be another one's before long
-                until = math.inf
-                if self.settings.cold and not entry.asleep:
-                    until = await self._have_uploaded(entry)
-                is_deleted = await self._databases.delete(entry, self._time_us(), until)
-        except DatabaseNotFound:
-            raise
-        except Error:
-            self._due.set()
-            await self._see_to_deleted(name)
-            raise
-        await self._see_to_deleted(name)
-
-    async def _have_uploaded(self, entry: DatabaseEntry) -> float:
-        """Has this database's primary put into cold storage all that it acknowledged; one that begins has a while.
-
-        Returns until when it acknowledges nothing more, on the clock of `boottime`; infinite if it did not say so.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
-                while True:
-                    until = boottime() + limits.SETTLED_SECONDS / 2
-                    try:
-                        if await self._cluster.settle(entry, 0.0, trims=False):
-                            return until
-                    except DatabaseNotFound:  # it was deleted by somebody else, and another one has its name
-                        break
-                    except Error:
-                        pass
-                    await asyncio.sleep(limits.RETRY_SECONDS)
-        return math.inf
+            await self._deletion.delete(name, database_id)
+        finally:
+            self._removal.due = True
+            self._removal_due.set()
+        await self._publication.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
-        """A deleted database again, by its id or name, with all that cold storage has of it; one that lives as it is.
+        """Restore a deleted database, given by id or name, from cold storage. Return an existing one unchanged.
 
-        It has a new id, and is found by its former one, too. Raises `DatabaseNotFound`, `DatabaseExists` if another one
-        has its name by now, and what `ColdRemoval.fork` and `create` raise.
+        The restored database has a new id, and `lookup` also finds it by its former one.
+
+        Raises:
+            DatabaseNotFound: No such database exists or was deleted.
+            DatabaseExists: Another database has the name by now.
+            NotAllowed: Cold storage has no data of it.
         """
         await self.ready()
         async with self._undeleting:
@@ -424,171 +486,144 @@ class Registry(TokenMethods, Primary):
             name = database_name(new_name or former.name)
             if await self._catalogue.named(name):
                 raise DatabaseExists(name)
-            made, former_id = token_hex(16), former.deleted.database_id
-            fork = await self._cold_removal.fork(former, made)
-            return await self.create(name, former.region, "", former.replication, made, fork, former_id)
+            new_id, former_id = token_hex(16), former.deleted.database_id
+            fork = await self._cold_removal.fork(former, new_id)
+            return await self.create(name, former.region, "", former.replication, new_id, fork, former_id)
 
-    async def _see_to_deleted(self, name: str) -> None:
-        await self._announce(name)
-        self._removal.due = True
-        self._deleted.set()
+    async def recover(self, name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
+        """Rebuild a database that has lost its quorum, from cold storage and the longest remaining log.
 
-    # Routing
+        `gone` names followers that are permanently lost. Nothing has changed if this method raises.
+
+        Raises:
+            DatabaseNotFound: The database does not exist.
+            NotAllowed: A quorum holds the database, or may hold it.
+        """
+        await self.ready()
+        async with self._recovering:  # one recovery would drop what another has rescued
+            seen, present = await self._catalogue.get(name), await self._present()
+            rebuilt = await self._rebuilding.decide(seen, present, gone)
+            async with self._databases.unchanged(seen) as entry:
+                await self._rebuilding.look(
+                    entry, present, gone
+                )  # a database that was being created looked lost
+                await self._databases.rebuild(entry, rebuilt)
+                with contextlib.suppress(Error):  # it goes on in the background
+                    await self._reconciler.reconcile(name)
+                    await self._reconciler.enlist(await self._databases.get(name))
+        return RebuiltDatabase(name, seen.database_id, rebuilt)
+
+    async def recovered(self) -> Recovery:
+        """Return the databases that were rebuilt from cold storage, and up to which entries."""
+        await self.ready()
+        return await self._rebuilding.report()
 
     async def publish(self) -> None:
-        """Hands the routing table to the routing actor, which has none after a restart of its own."""
+        """Send the whole routing table to the routing actor, which has none after its restart."""
+        await self.ready()
         await self._publication.publish()
 
-    async def _announce(self, name: str) -> None:
-        """Tells routers what has become of this database; a routing actor that does not answer now hears it later."""
-        try:
-            await self._publication.publish(name)
-        except Error:
-            self._due.set()
-
-    # Whoever is missed
+    # Reports of silent actors. A guest is never judged by them: only its host is supervised.
 
     async def report_missing(self, name: str) -> bool:
-        """Somebody misses this database's primary: returns whether it was replaced now. One that is asleep has none."""
-        entry = await self.lookup(name)
-        if entry.asleep:
-            await self._databases.end_if_asleep(entry)
+        """Take a report that a database's primary is unreachable. Return whether the primary was replaced."""
+        await self._wait_until_open()
+        if (entry := self._databases.active(name)) and entry.host:
+            self._membership.remind_followers(entry)
             return False
-        return await self._supervision.primary_missed(entry)
+        entry = await self.lookup(name)
+        if not entry.asleep:
+            return not entry.host and await self._supervision.primary_missed(entry)
+        async with self._databases.unchanged(entry) as now:
+            if now.asleep:  # the reporter may be a replica that should have stopped
+                replicas = (replica_name(now.name, region) for region in now.replicas)
+                self._reconciler.suspect(now.name, (primary_name(now.name), *replicas))
+                await self._reconciler.reconcile(now.name)
+        return False
 
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Followers miss the primaries of these databases, by id; returns those that are no databases (any more)."""
-        if not self._ready.is_set():
+        """Take a follower's report of silent primaries. Return the ids that belong to no database."""
+        if not self._is_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        known = {entry.database_id: entry for entry in await self._catalogue.among(database_ids)}
-        awake = [known[one] for one in database_ids if one in known and not known[one].asleep]
+        awake = {one: self._awake.by_id(one) for one in database_ids}
+        others = [one for one, entry in awake.items() if entry is None and one != self._id]
+        existing = await self._catalogue.existing(others) if others else ()
         room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
 
-        async def look(entry: DatabaseEntry) -> None:
+        async def check(entry: DatabaseEntry) -> None:
             async with room:
-                with contextlib.suppress(Error):  # it is missed again
+                with contextlib.suppress(Error):  # it is reported again
                     await self._supervision.primary_missed(entry)
 
-        await asyncio.gather(*map(look, awake))
-        return tuple(one for one in database_ids if one not in known and one != self.config.database_id)
+        await asyncio.gather(
+            *(check(one) for one in awake.values() if one and one.name in self._awake.dedicated)
+        )
+        return tuple(one for one in others if one not in existing)
 
     async def report_lost(self, replica: str) -> bool:
-        """The routing actor has not heard of this replica for long: returns whether it was replaced now."""
-        _, name, region = replica.split(":")
-        entry = await self.lookup(name)
-        awaited = region in entry.replicas and not entry.asleep
-        return awaited and await self._supervision.replica_lost(entry, region)
+        """Take a report that a replica has long been silent. Return whether the replica was replaced."""
+        await self._wait_until_open()
+        entry = await self._databases.get(database_of(replica))
+        is_dedicated = entry.copies.get(replica) == ""
+        return is_dedicated and await self._supervision.replica_lost(entry, region_of(replica))
 
     # Followers
-
-    def registrar(self) -> Registrar:
-        """See `Primary.registrar`."""
-        return self
 
     async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
         """See `Registrar.substitute`."""
         await self.ready()
-        entry = await self._catalogue.find(database_id)
-        near = entry.region if entry else self.config.region
+        entry = await self._find(database_id)
+        near = entry.region if entry else self.primary.region
         return await self._enlistment.substitute(database_id, near, beside, without)
 
     async def note_members(self, database_id: str, members: Members) -> None:
         """See `Registrar.note_members`."""
         await self.ready()
-        if database_id == self.config.database_id:
+        if database_id == self._id:
             await self._cluster.note_registry_members(members)
         else:
-            await self._catalogue.note_members(database_id, members)
+            await self._databases.note_members(database_id, members)
+            self._audit.note(members)
 
     async def members_of(self, database_id: str) -> Members | None:
-        """See `Registrar.members_of`; of the registry's own database every follower that there is."""
-        if database_id == self.config.database_id:
+        """See `Registrar.members_of`. For the catalogue, return every follower."""
+        if database_id == self._id:
             return Members(tuple(Member(site.follower, "") for site in self._surveyor.sites))
         await self.ready()
-        entry = await self._catalogue.find(database_id)
+        entry = await self._find(database_id)
         return entry.members if entry else None
 
     async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """See `Registrar.held_by_others`: those that are awake say it themselves.
-
-        One that is asleep, and of which this follower is a member, has been trimmed while it was away.
-        """
+        """See `Registrar.held_by_others`."""
         await self.ready()
 
         async def is_former(database_id: str) -> bool:
-            entry = await self._catalogue.find(database_id)
-            if database_id == self.config.database_id:
+            if database_id == self._id:
                 members = (await self.status()).members
-            elif entry is None:
-                return (
-                    self._is_first
-                )  # it is deleted; a catalogue that was rebuilt does not know all that there are
-            elif entry.asleep:
-                members = tuple(one.follower for one in entry.members.current) if entry.members else ()
-                if follower in members:
-                    self._sleepers.behind.add(database_id)
-            else:
-                members = (await self._cluster.status(primary_name(entry.name))).members
-            return bool(members) and follower not in members
+                return bool(members) and follower not in members
+            entry = await self._find(database_id)
+            if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
+                return self._is_original
+            if entry.asleep and follower in followers_of(entry.members):  # it missed the last trim
+                self._audit.behind.add(database_id)
+            return await self._membership.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
 
-    async def _present(self) -> set[str]:
-        """The followers on nodes that live."""
-        return {site.follower for site in await self._surveyor.present()}
-
     async def crowded(self) -> dict[str, tuple[str, ...]]:
-        """Followers that share a node, and others could take their places on nodes that have fewer: by database's name.
+        """Return by database name the followers that should move to less used nodes. See `placement.crowded`."""
+        known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
+        known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
+        present, regions = await self._surveyor.present(), self._settings.regions
 
-        A system that began on one node has all five there. See `placement.crowded` for the order in which they go.
-        """
-        own = self.relay.core.members if self.relay else None
-        members = {REGISTRY_DATABASE: (own, self.config.region)}
-        members |= {one.name: (one.members, one.region) for one in await self.databases()}
-        present, regions = await self._surveyor.present(), self.settings.regions
+        def find() -> dict[str, tuple[str, ...]]:
+            found = (
+                (name, crowded(name, present, names, near, regions)) for name, (names, near) in known.items()
+            )
+            return {name: followers for name, followers in found if followers}
 
-        def moved(name: str) -> tuple[str, ...]:
-            known, near = members[name]
-            names = [one.follower for one in known.current] if known else []
-            return crowded(name, present, names, near, regions)
+        return await asyncio.to_thread(find)
 
-        found = await asyncio.to_thread(lambda: {name: moved(name) for name in members})  # there may be many
-        return {name: followers for name, followers in found.items() if followers}
-
-    async def _heal(self, entry: DatabaseEntry, gone: str) -> None:
-        """Wakes a database whose follower has lost it; its primary sees to that, or replaces one that is `gone`.
-
-        Then it sleeps again, unless it is used by now: with one disk thousands may have lost a follower.
-        """
-        await self._waking.wake(entry.name)
-        until, late = boottime() + limits.HEALING_SECONDS, False
-        while not late:
-            await asyncio.sleep(limits.REJOIN_SECONDS / 4)
-            late = boottime() >= until
-            with contextlib.suppress(
-                Error
-            ):  # it is not up yet, or the next follower in that one's place is silent, too
-                if gone and not late:
-                    await self._cluster.replace_follower(primary_name(entry.name), gone)
-                    gone = ""
-                now = await self._catalogue.find(entry.database_id)
-                if (
-                    now is None
-                    or now.asleep
-                    or await self._lay_to_rest(now, limits.WOKEN_SECONDS, trims=True)
-                ):
-                    return
-
-    # What there is
-
-    async def overview(self) -> Overview:
-        """Everybody who should live, and how many nodes may be lost; without a quorum, of what was known last."""
-        own = self.relay.core.members if self.relay else self.config.members
-        registry, present = (self.config.database_id, own), await self._surveyor.present()
-        if self._has_quorum():
-            with contextlib.suppress(Unavailable):  # who asks wants to know who is away
-                self._known = await self.databases()
-        return await overview_of(
-            self._known, self._surveyor.sites, present, registry, self.dial, self._followers.ask
-        )
+    async def _find(self, database_id: str) -> DatabaseEntry | None:
+        return self._awake.by_id(database_id) or await self._catalogue.find(database_id)

@@ -183,8 +183,7 @@ class ColdRemoval:
         return ""
 
     async def _note_strays(self, store: Store, now: float) -> None:
-        databases = [one.database_id for one in await self._catalogue.all()]
-        known = [*databases, *await self._catalogue.deleted()]
+        known = [*await self._catalogue.ids(), *await self._catalogue.deleted()]
         for one in sorted(await asyncio.to_thread(strays, store, frozenset(known), now)):
             await self._catalogue.note_stray(one, self._clock_us())
             self._removal.due = True

@@ -45,6 +45,23 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         """UPDATE rebuilt SET rebuilt = json_insert(rebuilt, '$.piece_version', 1)
         WHERE json_type(rebuilt, '$.former') IS NULL""",
     ),
+    # 4: a state replaces the marker tables, databases have a placement, and their number is known without a scan.
+    (
+        "ALTER TABLE databases ADD COLUMN state TEXT NOT NULL DEFAULT 'hibernated'",
+        "ALTER TABLE databases ADD COLUMN placement TEXT NOT NULL DEFAULT 'auto'",
+        "ALTER TABLE databases ADD COLUMN hosts TEXT NOT NULL DEFAULT '{}'",
+        """UPDATE databases SET state = iif(id IN (SELECT id FROM asleep),
+          iif(members IS NULL, 'creating', 'hibernated'), iif(members IS NULL, 'recovering', 'active'))""",
+        "DROP TABLE asleep",
+        "CREATE INDEX awake ON databases (name) WHERE state IN ('active', 'recovering')",
+        "ALTER TABLE deleted ADD COLUMN told INTEGER NOT NULL DEFAULT 0",
+        "UPDATE deleted SET told = 1 WHERE id IN (SELECT id FROM told)",
+        "DROP TABLE told",
+        "CREATE TABLE totals (databases INTEGER NOT NULL) STRICT",
+        "INSERT INTO totals SELECT count(*) FROM databases",
+        "CREATE TRIGGER added AFTER INSERT ON databases BEGIN UPDATE totals SET databases = databases + 1; END",
+        "CREATE TRIGGER removed AFTER DELETE ON databases BEGIN UPDATE totals SET databases = databases - 1; END",
+    ),
 )
 
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

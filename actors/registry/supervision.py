@@ -15,6 +15,7 @@ from typing import Protocol
 from raylite.actors.core import messages as m
 from raylite.actors.machine import boottime
 from raylite.actors.registry.ports import Cluster, Whereabouts
+from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config, extra_takeover_seconds
@@ -120,7 +121,7 @@ class Supervision:
             return False
         self._starting.pop(actor, None)
         async with self._unchanged(entry) as found:
-            if found.asleep:  # meanwhile: nobody misses it
+            if found.asleep or found.host:  # it has hibernated or moved meanwhile
                 return False
             await self._cluster.kill(actor)
             await start(there.node, not node_answers)
@@ -147,7 +148,7 @@ class Supervision:
     async def _state(self, actor: str) -> str | None:
         """What it says of itself, None if it says nothing."""
         try:
-            return (await self._cluster.status(actor)).state
+            return (await self._cluster.actor(Service, actor, seconds=limits.REGISTRY_SECONDS).status()).state
         except Error:
             return None
 

@@ -34,7 +34,7 @@ def killed(world: World) -> list[str]:
 
 def hibernating(world: World) -> None:
     """All actors say that they serve, and have been idle for a minute, which is enough."""
-    world.now.settings = msgspec.structs.replace(world.now.settings, hibernate_seconds=60.0)
+    world.now._hibernation.seconds = 60.0
     world.cluster.state, world.cluster.idle_seconds = "open", 60.0
 
 
@@ -59,6 +59,7 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
 
         await until(complete)
         assert [one[:2] for one in world.cluster.done][:2] == [("primary", "a"), ("wait", "primary:a")]
+        await world.now._publication.flush()
         assert list(world.cluster.table.routes) == ["a"]
         started = len(world.cluster.done)
         await world.now.wake("a")

@@ -114,7 +114,7 @@ class WholeSystem(LocalSystem):
 
     async def uploaded(self) -> None:
         """All that was acknowledged is held."""
-        for one in self.around.services.values():
+        for one in (self.registry.primary, *self.around.services.values()):
             if isinstance(one, Primary):
                 archiving = archiving_of(one)
                 await until(partial(has_begun, archiving))
@@ -177,7 +177,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
         await old.uploaded()
         for name in ("shop", "stock"):
             lost[name] = await old.write(name, 4)
-        held[REGISTRY_DATABASE] = confirmed_of(old.registry)
+        held[REGISTRY_DATABASE] = confirmed_of(old.registry.primary)
         await old.create("late")  # so the catalogue's last upload does not name it
         await archiving_of(old.primary("late")).flush(confirmed_of(old.primary("late")))
 

@@ -19,6 +19,7 @@ from raylite.actors.registry.ports import Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import Config
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import REGISTRY, Node, PrimaryConfig, Site
@@ -53,6 +54,9 @@ class World:
 
     def __init__(self, directory: Path) -> None:
         self.system, self.cluster = LocalSystem(directory), EventfulCluster(NODES)
+        self.system.settings = msgspec.structs.replace(
+            self.system.settings, config=Config(placement="dedicated")
+        )
         self.sites = [Site(f"follower:{node.id}", node.id, node.region) for node in NODES]
 
     async def start(self) -> None:
@@ -76,6 +80,10 @@ class World:
         assert isinstance(found, Registry)
         return found
 
+    async def survey(self) -> None:
+        """Have the registry notice a change of nodes."""
+        await self.now._surveyor.nodes()
+
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
 
@@ -89,6 +97,7 @@ class World:
             return self.starts(f"replica:{name}:weur") > before
 
         await until(started)
+        await self.now._publication.flush()
         assert entry.members is not None
         return sorted(one.follower for one in entry.members.current)
 
@@ -123,6 +132,7 @@ def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_
         await world.system.end("follower:2")
         assert await world.create("a") == [f"follower:{number}" for number in (0, 1, 3, 4, 5)]
         del world.cluster.alive[4]
+        await world.survey()
         with pytest.raises(Unreachable, match=r"needs 5 followers that respond .* found only 4\."):
             await world.create("b")
         world.system.start_follower(2)
@@ -212,7 +222,7 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
         first, *others = members.current
         noted = Members((Member(first.follower, "another"), *others))
         everybody = {one.follower for one in members.current}
-        assert await holders(world.now.dial, {database: noted}) == {database: everybody}
+        assert await holders(world.now.primary.dial, {database: noted}) == {database: everybody}
 
     run(tmp_path, case)
 
@@ -251,7 +261,6 @@ def test_routers_are_told_of_a_database_whose_wake_failed_once_its_actors_are_th
         world.cluster.failing.add("a")
         with pytest.raises(Unreachable):
             await world.now.wake("a")
-        assert "a" not in world.cluster.table.routes
         world.cluster.failing.clear()
 
         async def told() -> bool:
@@ -320,7 +329,7 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
             await world.now.create(name, "", "enam", replication)
         assert (await world.now.lookup("a")).replicas == ("apac", "enam", "weur")
         world.cluster.alive.append(Node("late", "oc"))
-        world.now._due.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._survey_due.set()  # pyright: ignore[reportPrivateUsage]
 
         async def routed() -> bool:
             return "oc" in [one.region for one in world.cluster.table.routes["a"].replicas]
@@ -346,7 +355,7 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
-        world.now._due.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._survey_due.set()  # pyright: ignore[reportPrivateUsage]
 
         async def has_room() -> bool:
             return (await world.now.overview()).crowded
@@ -465,27 +474,30 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
     run(tmp_path, case)
 
 
-def test_a_half_made_database_whose_name_is_given_away_meanwhile_is_not_completed(
+def test_deletion_waits_for_the_completion_of_a_half_created_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def case(world: World) -> None:
         del world.cluster.alive[4:]
+        await world.survey()
         with pytest.raises(Unreachable):
             await world.create("a")
         world.cluster.alive = list(NODES)
         (first,) = await world.now.databases()
-        join = Enlistment.join
+        join, deletions = Enlistment.join, []
 
         async def joined_late(enlistment: Enlistment, entry: DatabaseEntry) -> Members:
             monkeypatch.undo()
             members = await join(enlistment, entry)
-            await world.now.delete("a")
-            await world.create("a")
+            deletions.append(asyncio.create_task(world.now.delete("a")))
+            done, _ = await asyncio.wait(deletions, timeout=0.1)
+            assert not done
             return members
 
         monkeypatch.setattr(Enlistment, "join", joined_late)
-        with pytest.raises(DatabaseNotFound):
-            await world.now.lookup("a")
+        assert (await world.now.lookup("a")).database_id == first.database_id
+        await asyncio.gather(*deletions)
+        await world.create("a")
         second = await world.now.lookup("a")
         assert second.members is not None
         assert second.database_id != first.database_id

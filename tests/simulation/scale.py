@@ -25,9 +25,11 @@ from tests.unit.catalogue_database import CatalogueDatabase
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.core import messages as m
+from raylite.actors.registry.audit import PAGE_DATABASES, FollowerAudit
+from raylite.actors.registry.awake import AwakeDatabases
 from raylite.actors.registry.catalogue import COLUMNS, Catalogue
 from raylite.actors.registry.publication import Publication
-from raylite.actors.registry.waking import Sleepers
+from raylite.actors.registry.versions import Versions
 from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -94,9 +96,11 @@ def fill(path: Path, count: int, awake: int, sites: Sequence[Site]) -> None:
                 replicas,
                 "auto",
                 0,
+                "active" if number < awake else "hibernated",
             )
-            cursor.execute(f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?)", row)
-        cursor.execute("INSERT INTO asleep SELECT id, 0 FROM databases WHERE id >= ?", (f"{awake:032x}",))
+            cursor.execute(
+                f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, 'auto', '{{}}')", row
+            )
         cursor.execute("COMMIT")
 
 
@@ -109,9 +113,9 @@ class LostRegion:
         self._present = {site.follower for site in sites} - self._lost
         self._healed: dict[str, tuple[str, ...]] = {}
 
-    async def asleep(self, after: str) -> list[DatabaseEntry]:
-        """See `Catalogue.asleep`, with the members that each has by now."""
-        return [self._as_it_is(one) for one in await self._catalogue.asleep(after)]
+    async def page(self, after: str, limit: int) -> list[DatabaseEntry]:
+        """See `Catalogue.page`, with the members that each has by now."""
+        return [self._as_it_is(one) for one in await self._catalogue.page(after, limit)]
 
     def _as_it_is(self, entry: DatabaseEntry) -> DatabaseEntry:
         healed, members = self._healed.get(entry.database_id, ()), entry.members
@@ -143,7 +147,7 @@ class LostRegion:
 
     async def until_healed(self) -> tuple[int, float]:
         """How many followers were replaced, and the seconds from the loss until the last one."""
-        sleepers = Sleepers(self.asleep, self.present, self.ask, self.heal, self.width, virtual_loop.now)
+        sleepers = FollowerAudit(self.page, self.present, self.ask, self.heal, self.width, virtual_loop.now)
         began, running = virtual_loop.now(), asyncio.ensure_future(sleepers.run())
         replaced, at = 0, began
         while not replaced or virtual_loop.now() - at < 2 * limits.FOLLOWER_GONE_SECONDS:
@@ -186,7 +190,7 @@ def main() -> None:
         size = path.stat().st_size + path.with_name("catalogue-wal").stat().st_size
         print(f"the catalogue: {size / 1e6:.0f} MB")
         show_routing(database.catalogue)
-        took, found = timed(lambda: asyncio.run(database.catalogue.asleep("customer-5")))
+        took, found = timed(lambda: asyncio.run(database.catalogue.page("customer-5", PAGE_DATABASES)))
         print(f"looking at {len(found):,} that sleep: {took:.0f} ms of the registry")
         lost = LostRegion(database.catalogue, sites, given.nodes - given.nodes // len(REGIONS))
         took, (replaced, seconds) = timed(lambda: virtual_loop.run(lost.until_healed()))
@@ -199,15 +203,21 @@ def main() -> None:
 def show_routing(catalogue: Catalogue) -> None:
     """What a change of one database costs the registry, and what routers get."""
 
-    async def epoch() -> int:
-        return 1
+    awake, versions = AwakeDatabases(), Versions()
+    versions.epoch = 1
+    for found in asyncio.run(catalogue.all(awake=True)):
+        awake.put(found.name, found)
+
+    def publish_one() -> None:
+        publication.changed("customer-77")
+        asyncio.run(publication.flush())
 
     cluster = FakeCluster()
-    publication = Publication(catalogue, cluster, epoch)
+    publication = Publication(awake, cluster, versions)
     took, _ = timed(lambda: asyncio.run(publication.publish()))
     whole, pickled = timed(lambda: pickle.dumps(cluster.table, protocol=5), 3)
     print(f"the whole routing table: {took + whole:.0f} ms of the registry, {len(pickled) / 1e6:.1f} MB")
-    one, _ = timed(lambda: asyncio.run(publication.publish("customer-77")), 20)
+    one, _ = timed(publish_one, 20)
     print(f"one database of it: {one:.1f} ms")
     entry, policy = cluster.table.routes["customer-77"], Nearest()
 

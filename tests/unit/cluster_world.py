@@ -10,7 +10,31 @@ from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import Node, PrimaryConfig, Site, primary_name, replica_name
+from raylite.policies.system import Node, PrimaryConfig, Site, replica_name
+
+
+class FakeActor:
+    """A primary or replica that behaves as its cluster says."""
+
+    def __init__(self, cluster: FakeCluster, name: str) -> None:
+        self._cluster, self._name = cluster, name
+
+    async def up(self) -> None:
+        self._cluster.done.append(("wait", self._name))
+        await self._cluster.up.wait()
+
+    async def status(self) -> ActorStatus:
+        cluster = self._cluster
+        if not cluster.state:
+            raise Unreachable(self._name, "it does not respond")
+        return ActorStatus(self._name, "primary", "enam", 1, cluster.state, idle_seconds=cluster.idle_seconds)
+
+    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
+        self._cluster.done.append(("settle", self._name))
+        return self._cluster.settles
+
+    async def replace_follower(self, follower: str) -> None:
+        self._cluster.done.append(("replace", self._name, follower))
 
 
 class FakeCluster:
@@ -33,7 +57,9 @@ class FakeCluster:
         self.up.set()
         self.table = RoutingTable(0, {})
 
-    async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
         if config.database in self.failing:
             raise Unreachable(config.database, "it cannot be started")
         self.done.append(("primary", config.database, avoid, strictly))
@@ -43,9 +69,11 @@ class FakeCluster:
     ) -> None:
         self.done.append(("replica", replica_name(entry.name, region), avoid, strictly))
 
-    async def wait_for(self, actor: str, seconds: float) -> None:
-        self.done.append(("wait", actor))
-        await self.up.wait()
+    def actor(self, kind, name, *, host="", seconds=0.0):
+        return FakeActor(self, name)
+
+    async def hosts(self) -> Sequence[str]:
+        return ()
 
     async def kill(self, actor: str) -> None:
         self.done.append(("kill", actor))
@@ -55,18 +83,6 @@ class FakeCluster:
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         return self.there
-
-    async def status(self, actor: str) -> ActorStatus:
-        if not self.state:
-            raise Unreachable(actor, "it says nothing")
-        return ActorStatus(actor, "primary", "enam", 1, self.state, idle_seconds=self.idle_seconds)
-
-    async def settle(self, entry: DatabaseEntry, idle_seconds: float, trims: bool) -> Members | None:
-        self.done.append(("settle", primary_name(entry.name)))
-        return self.settles
-
-    async def replace_follower(self, actor: str, follower: str) -> None:
-        self.done.append(("replace", actor, follower))
 
     async def publish(self, table: RoutingTable) -> None:
         self.table = self.table.followed_by(table)

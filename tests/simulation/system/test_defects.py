@@ -42,8 +42,8 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.transactions import Transactions
 from raylite.actors.primary.write_request import WriteRequest
 from raylite.actors.primary.writer import Writer
+from raylite.actors.registry.audit import FollowerAudit
 from raylite.actors.registry.followers import Enlistment, base_of
-from raylite.actors.registry.waking import Sleepers
 from raylite.actors.replica import copy as replica_copy
 from raylite.actors.sqlite.read_pool import ReadPool
 from raylite.policies import hints, limits
@@ -96,10 +96,10 @@ def _forgets_proposals(patch: Patch) -> None:
 
 
 def _leaves_sleepers(patch: Patch) -> None:
-    async def look(_: Sleepers) -> bool:
+    async def step(_: FollowerAudit) -> bool:
         return True
 
-    patch.setattr(Sleepers, "look", look)
+    patch.setattr(FollowerAudit, "step", step)
 
 
 def _keeps_damaged_copies(patch: Patch) -> None:

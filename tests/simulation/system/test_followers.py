@@ -30,7 +30,6 @@ from raylite.policies.errors import (
     Error,
     NotAllowed,
 )
-from raylite.policies.quorum import Members
 from raylite.policies.system import REGISTRY, primary_name
 
 
@@ -42,16 +41,16 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
         registry = system.actors[REGISTRY].service
         assert isinstance(registry, Registry)
         await registry.ready()
-        noted, gone = registry._catalogue.set_members, list[str]()  # pyright: ignore[reportPrivateUsage]
+        noted, gone = registry._catalogue.insert, list[str]()  # pyright: ignore[reportPrivateUsage]
 
-        async def away(entry: Any, members: Members) -> Any:
+        async def away(entry: Any, former: str) -> Any:
             here = system.actors[REGISTRY].node
-            names = [one.follower for one in members.current]
+            names = [one.follower for one in entry.members.current]
             gone.extend(sorted(names, key=lambda name: system.actors[name].node is not here))
             system.power_off(system.actors[gone[3]].node.name)
-            return await noted(entry, members)
+            return await noted(entry, former)
 
-        registry._catalogue.set_members = away  # type: ignore[method-assign]  # pyright: ignore[reportPrivateUsage]
+        registry._catalogue.insert = away  # type: ignore[method-assign]  # pyright: ignore[reportPrivateUsage]
         driver = system.driver("client", "weur")
 
         async def use() -> None:

@@ -131,7 +131,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()
-        async with databases._one_change:
+        async with databases.locked("shop"):
             system.kill(primary_name("shop"))  # as it would do by itself
             await asyncio.sleep(limits.SETTLED_SECONDS + 2)
             await insert_many(database, range(20))
@@ -158,6 +158,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
             await delete(*arguments)
             if dies:
                 system.kill(REGISTRY)
+                await asyncio.sleep(1)
             raise OutcomeUnknown("the catalogue", "its answer was lost")
 
         registry._catalogue.delete = unheard  # type: ignore[assignment,method-assign]  # pyright: ignore[reportPrivateUsage]

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, StorageFull
 from raylite.policies.quorum import Member, Members
 
@@ -40,7 +40,8 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
         await catalogue.insert(SHOP)
         with pytest.raises(DatabaseExists):
             await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
-        entry = await catalogue.set_members(SHOP, MEMBERS)
+        await catalogue.update(SHOP, MEMBERS)
+        entry = await catalogue.get("shop")
         assert (entry.members, await catalogue.all()) == (MEMBERS, [entry])
         await catalogue.delete(entry, 99)
         with pytest.raises(DatabaseNotFound):
@@ -59,12 +60,12 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
     asyncio.run(case())
 
 
-def test_members_are_written_once(database: CatalogueDatabase) -> None:
+def test_update_without_members_keeps_them(database: CatalogueDatabase) -> None:
     async def case() -> None:
         await database.catalogue.insert(SHOP)
-        await database.catalogue.set_members(SHOP, MEMBERS)
-        other = Members((Member("follower:1", "i1"),))
-        assert (await database.catalogue.set_members(SHOP, other)).members == MEMBERS
+        await database.catalogue.update(SHOP, MEMBERS)
+        await database.catalogue.update(SHOP)
+        assert (await database.catalogue.get("shop")).members == MEMBERS
 
     asyncio.run(case())
 
@@ -88,12 +89,15 @@ def test_many_databases_are_read_in_parts(
         for name in names:
             await catalogue.insert(DatabaseEntry(f"id-{name}", name, None, "enam", (), "auto", 7))
         for name in names[:4]:
-            await catalogue.wake(f"id-{name}")
+            await catalogue.update((await catalogue.get(name)).in_state(DatabaseState.ACTIVE))
         assert [one.name for one in await catalogue.all()] == names
-        assert [one.name for one in await catalogue.awake()] == names[:4]
-        assert [one.name for one in await catalogue.asleep("")] == names[4:7]
-        assert [one.name for one in await catalogue.asleep(names[6])] == names[7:]
-        assert await catalogue.asleep(names[8]) == []
-        assert {one.name for one in await catalogue.among(["id-d1", "id-d8", "another"])} == {"d1", "d8"}
+        assert [one.name for one in await catalogue.all(awake=True)] == names[:4]
+        assert await catalogue.ids() == [f"id-{name}" for name in names]
+        assert await catalogue.existing(["id-d1", "id-d8", "another"]) == {"id-d1", "id-d8"}
+        page = await catalogue.page("d1", 2, pattern="d[0-6]", offset=1)
+        assert [one.name for one in page] == ["d3", "d4"]
+        await catalogue.delete(page[1], 1)
+        assert await catalogue.count() == await catalogue.count("d*") == len(names) - 1
+        assert await catalogue.count("d[2-9]", awake=True) == 2
 
     asyncio.run(case())

@@ -1,0 +1,102 @@
+"""The catalogue's awake databases, in memory and indexed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator
+
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.hosting import GuestConfig
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, copy_directory, database_of, primary_name
+
+
+class AwakeDatabases:
+    """Mirrors the committed entries of the awake databases, so that frequent requests need no catalogue read.
+
+    Attributes:
+        by_name: The entries.
+        dedicated: The names of the active databases that have their own actors.
+        hosted: The number of databases whose primaries are guests.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, DatabaseEntry] = {}
+        self.dedicated: dict[str, None] = {}
+        self.hosted = 0
+        self._names: dict[str, str] = {}
+        self._guests: dict[str, dict[str, None]] = {}
+        self._reserved: dict[str, str] = {}
+
+    def put(self, name: str, entry: DatabaseEntry | None) -> None:
+        """Record what the catalogue holds under a name."""
+        if (before := self.by_name.pop(name, None)) is not None:
+            del self._names[before.database_id]
+            self.dedicated.pop(name, None)
+            self.hosted -= bool(before.host)
+            for actor, host in before.hosts.items():
+                del self._guests[host][actor]
+        if entry is not None and not entry.asleep:
+            self.by_name[name], self._names[entry.database_id] = entry, name
+            self.hosted += bool(entry.host)
+            if entry.state is DatabaseState.ACTIVE and not entry.host:
+                self.dedicated[name] = None
+            for actor, host in entry.hosts.items():
+                self._guests.setdefault(host, {})[actor] = None
+
+    def by_id(self, database_id: str) -> DatabaseEntry | None:
+        """Return the awake database with this id."""
+        return self.by_name.get(self._names.get(database_id, ""))
+
+    def host_of(self, actor: str) -> str:
+        """Return the host of a primary or replica, or "" if it is not a guest."""
+        entry = self.by_name.get(database_of(actor))
+        return entry.hosts.get(actor, "") if entry else ""
+
+    @property
+    def hosts(self) -> list[str]:
+        """The hosts that have guests."""
+        return [host for host, guests in self._guests.items() if guests]
+
+    def guests(self, host: str) -> list[str]:
+        """Return the names of a host's guests."""
+        return [*self._guests.get(host, ())]
+
+    def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
+        """Return the configurations of a host's guests, primaries first."""
+        return tuple(config_of(self.by_name[database_of(one)], one) for one in sorted(self.guests(host)))
+
+    def load(self, host: str) -> int:
+        """Return the number of a host's guests, or of dedicated databases for "". Reservations count."""
+        placed = self._guests.get(host, {}) if host else self.dedicated
+        return len(placed) + sum(one == host for one in self._reserved.values())
+
+    @contextlib.contextmanager
+    def reserved(self, actor: str, host: str) -> Generator[None]:
+        """Hold a place in a host, or a dedicated slot for "", until the placement is committed."""
+        self._reserved[actor] = host
+        try:
+            yield
+        finally:
+            del self._reserved[actor]
+
+
+def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:
+    """Return the configuration of a database's primary."""
+    assert entry.members is not None, "a database without members has no primary"
+    directory = copy_directory(entry.database_id, "primary")
+    return PrimaryConfig(entry.database_id, entry.name, entry.members, entry.region, directory, lock_seconds)
+
+
+def config_of(entry: DatabaseEntry, actor: str) -> GuestConfig:
+    """Return the configuration of a database's primary or replica."""
+    if actor == primary_name(entry.name):
+        return primary_config(entry)
+    region = region_of(actor)
+    return ReplicaConfig(
+        entry.database_id, entry.name, region, copy_directory(entry.database_id, f"replica-{region}")
+    )
+
+
+def region_of(replica: str) -> str:
+    """Return the region in a replica's name."""
+    return replica.rpartition(":")[2]

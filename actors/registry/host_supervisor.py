@@ -1,0 +1,222 @@
+"""Keeps one host running, with the guests that the catalogue assigns to it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raylite.actors import log
+from raylite.actors.host.host import Host
+from raylite.actors.machine import boottime
+from raylite.actors.registry.databases import Databases
+from raylite.actors.registry.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.versions import Versions
+from raylite.actors.service import Hold
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.host_placement import HostLoad
+from raylite.policies.hosting import Assignments, GuestConfig, HostReport
+from raylite.policies.quorum import majority
+
+REPORT_SECONDS: Final = 1.0
+"""Length of a long poll."""
+_PROBE_SECONDS: Final = 0.25
+"""Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
+_PROBES_PER_CHECK: Final = 4
+"""Overdue polls after which Ray is asked about the host."""
+_HUNG_CHECKS: Final = 5
+"""Consecutive checks that find a silent host running, before it is replaced. A pause of the registry counts once."""
+_ASSIGN_SECONDS: Final = 1.0
+"""Time that a change waits for a host. A slower host applies the change later."""
+_CUT_OFF_SECONDS: Final = 5.0
+"""Time for which a host must miss a quorum of reachable followers before it moves to another node."""
+_RELOCATION_SECONDS: Final = 30.0
+"""Minimum time between two such moves of a host, because the next node may be no better."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostContext:
+    """What all host supervisors share. `reported` is called with each report, and `changed` when room may appear."""
+
+    cluster: Cluster
+    databases: Databases
+    versions: Versions
+    surveyor: Surveyor
+    followers: FollowerCalls
+    hold: Hold
+    reported: Callable[[HostSupervisor, HostReport], None]
+    changed: Callable[[], None]
+
+
+class HostSupervisor:
+    """Supervises one host. Guests are never supervised singly: an idle guest has no lease, and is not dead.
+
+    Attributes:
+        node: The node on which the host runs or should start, or "".
+        capacity: The capacity in the host's last report, or 0.
+        is_retiring: Whether the host's process is about to be replaced, and takes no new guests.
+    """
+
+    def __init__(self, name: str, node: str, context: HostContext) -> None:
+        self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
+        self.capacity, self.is_retiring = 0, False
+        self._cluster, self._awake = context.cluster, context.databases.awake
+        self._responds = self._is_synced = False
+        self._sync_request = 0
+        self._sync_due = asyncio.Event()
+        self._cut_off_at: float | None = None
+        self._relocate_after = 0.0
+        self._replacing = asyncio.Lock()
+        context.hold(self._supervise())
+        context.hold(self._synchronize())
+
+    @property
+    def load(self) -> HostLoad:
+        """The host as placement sees it."""
+        is_available = self._responds and self._is_synced and not self.is_retiring
+        return HostLoad(
+            self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
+        )
+
+    # Assignments
+
+    async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
+        """Send a committed change. Never raises: a host that misses the change gets a complete list."""
+        change, done = Assignments(self._context.versions.draw(), start, stop), asyncio.Event()
+
+        async def send() -> None:
+            try:
+                await self._cluster.actor(Host, self.name).assign(change)
+            except Error:
+                self._request_sync()
+            done.set()
+
+        self._context.hold(send())
+        try:
+            async with asyncio.timeout(_ASSIGN_SECONDS):
+                await done.wait()
+        except TimeoutError:
+            if stop:  # if the database returned here first, the host would keep the old guest
+                self._request_sync()
+
+    def _request_sync(self) -> None:
+        self._is_synced = False
+        self._sync_due.set()
+
+    async def _synchronize(self) -> None:
+        while True:
+            await self._sync_due.wait()
+            self._sync_due.clear()
+            request = self._sync_request
+            try:
+                # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
+                await self._context.databases.catalogue.confirm()
+                version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
+                host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
+                await host.assign(Assignments(version, guests, (), True, request))
+            except Error:
+                self._sync_due.set()
+                await asyncio.sleep(_PROBE_SECONDS)
+            else:
+                self._is_synced = not self._sync_due.is_set()
+                self._context.changed()
+
+    # Supervision
+
+    async def refresh(self) -> None:
+        """Fetch a report now. Never raises."""
+        with contextlib.suppress(Error):
+            self._take(
+                await self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS).report(0.0)
+            )
+
+    async def replace(self, *, elsewhere: bool = False) -> None:
+        """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
+        async with self._replacing:
+            await self._context.databases.catalogue.confirm()  # it may be the registry that is cut off
+            self._responds = False
+            await self._cluster.kill(self.name)
+            node, avoid = ("", self.node) if elsewhere else (self.node, "")
+            await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
+
+    async def _supervise(self) -> None:
+        with contextlib.suppress(Error):  # `_next_report` tries again
+            await self._cluster.start_host(self.name, self.region, self.node)
+        self._request_sync()  # an earlier registry may have left changes unsent
+        while True:
+            report = await self._next_report()
+            is_back = not self._responds
+            self._take(report)
+            with contextlib.suppress(Error):
+                if is_back or report.sync_request:
+                    self.node = (await self._cluster.whereabouts(self.name)).node or self.node
+                await self._check_followers(report)
+
+    def _take(self, report: HostReport) -> None:
+        self.capacity, self._responds = report.capacity, True
+        if report.sync_request:
+            self._sync_request = report.sync_request
+            self._sync_due.set()
+        self._context.reported(self, report)
+        self._context.changed()
+
+    async def _next_report(self) -> HostReport:
+        """Poll until the host responds, and replace it meanwhile if it hangs."""
+        arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
+
+        async def poll(seconds: float) -> None:
+            with contextlib.suppress(Error):
+                report = await self._cluster.actor(Host, self.name, seconds=limits.STATUS_SECONDS).report(
+                    seconds
+                )
+                if not arrived.done():
+                    arrived.set_result(report)
+
+        seconds = REPORT_SECONDS if self._responds else 0.0
+        probes, running, waiting_since = 0, 0, boottime()
+        while True:
+            self._context.hold(poll(seconds))
+            await asyncio.wait([arrived], timeout=seconds + _PROBE_SECONDS)
+            if arrived.done():
+                return arrived.result()
+            seconds, probes = 0.0, probes + 1
+            if probes % _PROBES_PER_CHECK:
+                continue
+            self._responds = False
+            with contextlib.suppress(Error):
+                there = await self._cluster.whereabouts(self.name)
+                self.node = there.node or self.node
+                running = 0 if there.starting else running + 1
+                if not there.node and not there.starting:  # no actor has the name
+                    async with self._replacing:
+                        await self._cluster.start_host(self.name, self.region, self.node)
+                    running = 0
+                elif running >= _HUNG_CHECKS or boottime() - waiting_since > limits.START_SECONDS:
+                    node_responds = await self._context.followers.node_answers(self.node)
+                    if not arrived.done():
+                        log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
+                        await self.replace(elsewhere=not node_responds)
+                        running, waiting_since = 0, boottime()
+
+    async def _check_followers(self, report: HostReport) -> None:
+        """Move the host to another node if it cannot reach followers that the registry can."""
+        quorum, now = majority(limits.FOLLOWERS), boottime()
+        if len(report.silent_followers) < quorum or now < self._relocate_after:
+            self._cut_off_at = None
+            return
+        has_other_node = len(await self._context.surveyor.nodes(cached=True)) > 1
+        if (
+            not has_other_node
+            or len(await self._context.followers.responding(report.silent_followers)) < quorum
+        ):
+            self._cut_off_at = None
+        elif self._cut_off_at is None:
+            self._cut_off_at = now
+        elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
+            self._relocate_after = now + _RELOCATION_SECONDS
+            log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
+            await self.replace(elsewhere=True)

@@ -1,0 +1,131 @@
+"""The system's hosts: starts them as they are needed, and finds room in them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from itertools import count
+from typing import Final
+
+from raylite.actors.machine import boottime
+from raylite.actors.registry.databases import Databases
+from raylite.actors.registry.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.host_supervisor import HostContext, HostSupervisor
+from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.versions import Versions
+from raylite.actors.service import Hold
+from raylite.policies import limits
+from raylite.policies.errors import Overloaded, Unreachable
+from raylite.policies.host_placement import HostLoad, choose_host, needs_host, node_for_host
+from raylite.policies.hosting import HostReport, host_name
+from raylite.policies.system import Settings, database_of, primary_name
+
+_ROOM_SECONDS: Final = 3.0
+"""Time that a guest waits for an eviction from full hosts."""
+_START_SECONDS: Final = 0.8 * limits.CALL_SECONDS
+"""Time that a guest waits for a host that is starting. The caller gets the reason before its own call times out."""
+_EVICTION_SECONDS: Final = 0.1
+"""Interval at which full hosts are asked for idle guests while a guest waits."""
+
+
+class Hosts:
+    """The supervisors of all hosts. `reported` is called with each report of a host."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        databases: Databases,
+        versions: Versions,
+        surveyor: Surveyor,
+        followers: FollowerCalls,
+        settings: Settings,
+        hold: Hold,
+        reported: Callable[[HostSupervisor, HostReport], None],
+    ) -> None:
+        self._context = HostContext(
+            cluster, databases, versions, surveyor, followers, hold, reported, self.changed
+        )
+        self._awake, self._settings = databases.awake, settings
+        self._supervisors: dict[str, HostSupervisor] = {}
+        self._changed = asyncio.Event()
+        self._refreshed_at: dict[str, float] = {}
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the hosts that should run."""
+        return sorted(self._supervisors)
+
+    def __getitem__(self, name: str) -> HostSupervisor:
+        if name not in self._supervisors:
+            self._supervisors[name] = HostSupervisor(name, "", self._context)
+        return self._supervisors[name]
+
+    async def adopt(self) -> None:
+        """Supervise the hosts that run, and those that have guests in the catalogue."""
+        for name in sorted({*await self._context.cluster.hosts(), *self._awake.hosts}):
+            _ = self[name]
+
+    def changed(self) -> None:
+        """Tell the guests that wait for room to look again."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def place(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
+        """Reserve room for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
+
+        Raises:
+            Overloaded: The region's hosts are full of databases that are in use.
+            Unreachable: No host of the region responds.
+        """
+        in_region = await self._nodes_in(region)
+        is_primary, began = actor == primary_name(database_of(actor)), boottime()
+        while True:
+            loads = self._loads(region)
+            if needs_host([one for one in loads if not self[one.name].is_retiring], for_primary=is_primary):
+                self._start_host(region, in_region)
+            if host := choose_host(loads, node):
+                break
+            await self._wait_for_room(actor, region, boottime() - began)
+        with self._awake.reserved(actor, host):
+            yield host
+
+    async def has_alternative(self, host: HostSupervisor) -> bool:
+        """Return whether another host of the region has room, or can start."""
+        nodes, loads = await self._nodes_in(host.region), self._loads(host.region)
+        can_start = node_for_host(loads, nodes, self._settings.config.hosts_per_node) is not None
+        return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
+
+    async def _nodes_in(self, region: str) -> list[str]:
+        nodes = () if self._settings.virtual else await self._context.surveyor.nodes(cached=True)
+        return [one.id for one in nodes if one.region == region]
+
+    def _loads(self, region: str) -> list[HostLoad]:
+        return [one.load for one in self._supervisors.values() if one.region == region]
+
+    def _start_host(self, region: str, nodes: list[str]) -> None:
+        node = node_for_host(self._loads(region), nodes, self._settings.config.hosts_per_node)
+        if node is not None:
+            name = next(
+                name for number in count() if (name := host_name(region, number)) not in self._supervisors
+            )
+            self._supervisors[name] = HostSupervisor(name, node, self._context)
+
+    async def _wait_for_room(self, actor: str, region: str, waited_seconds: float) -> None:
+        loads, changed = self._loads(region), self._changed
+        if all(one.capacity for one in loads) and waited_seconds >= _ROOM_SECONDS:
+            raise Overloaded(
+                f"The hosts of region {region!r} are full, and none of their databases is idle.",
+                sum(one.guests for one in loads),
+                "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
+            )
+        if waited_seconds >= _START_SECONDS:
+            raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
+        for one in loads:
+            if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_SECONDS:
+                self._refreshed_at[one.name] = boottime()
+                self._context.hold(self[one.name].refresh())  # its report starts evictions
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_EVICTION_SECONDS):
+                await changed.wait()

@@ -1,0 +1,73 @@
+"""Decides which databases run in hosts, which host gets a guest, and when another host starts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies.config import Config
+from raylite.policies.hosting import PlacementMode
+
+SPREAD_GUESTS: Final = 64
+"""Guests in a region's least loaded host at which another host starts. Fewer do not justify a process."""
+_HEADROOM_SHARE: Final = 8
+"""One part in this many of a host's capacity is kept free, so that a wake rarely waits for an eviction."""
+
+
+class HostLoad(msgspec.Struct, frozen=True):
+    """A host as placement sees it. `capacity` is 0 while the host cannot take guests."""
+
+    name: str
+    node: str
+    guests: int
+    capacity: int
+
+
+def effective_mode(placement: str, config: Config) -> PlacementMode:
+    """Return a database's own placement if it has one, and otherwise the system's."""
+    return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
+
+
+def dedicated_slots(config: Config, nodes: int) -> int:
+    """Return the number of awake databases that automatic placement runs in their own actors."""
+    return config.dedicated_per_node * max(1, nodes)
+
+
+def wakes_dedicated(placement: str, config: Config, nodes: int, dedicated: int) -> bool:
+    """Return whether a database wakes in its own actors, while `dedicated` other databases have theirs."""
+    mode = effective_mode(placement, config)
+    if mode is PlacementMode.AUTO:
+        return dedicated < dedicated_slots(config, nodes)
+    return mode is PlacementMode.DEDICATED
+
+
+def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
+    """Return the least loaded host that has room, or "". A host on `node` comes first, since the files are there."""
+    with_room = [host for host in hosts if host.guests < host.capacity]
+    best = min(
+        with_room, key=lambda host: (bool(node) and host.node != node, host.guests, host.name), default=None
+    )
+    return best.name if best else ""
+
+
+def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
+    """Return whether a region should start another host. A replica only justifies one if no host has room."""
+    if not for_primary:
+        return all(host.guests >= host.capacity > 0 for host in hosts)
+    return all(host.capacity and host.guests >= min(SPREAD_GUESTS, host.capacity // 2) for host in hosts)
+
+
+def node_for_host(hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int) -> str | None:
+    """Return the node for a region's next host, "" for any node, or None if the region has its maximum."""
+    if len(hosts) >= hosts_per_node * max(1, len(nodes)):
+        return None
+    used = Counter(host.node for host in hosts)
+    return min(nodes, key=lambda node: (used[node], node), default="")
+
+
+def excess_guests(guests: int, capacity: int) -> int:
+    """Return how many guests a host must lose to regain its headroom."""
+    return max(0, guests - capacity + max(1, capacity // _HEADROOM_SHARE))

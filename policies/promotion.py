@@ -1,0 +1,57 @@
+"""Decides which hosted database gets dedicated actors, and which database gives its own up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from raylite.policies.system import database_of
+
+BUSY_QUERIES_PER_SECOND: Final = 20.0
+"""A database with fewer queries gains nothing from its own process."""
+SUSTAINED_SECONDS: Final = 30.0
+"""Time that a database must stay busy before it is promoted. A burst does not justify starting processes."""
+PAUSE_SECONDS: Final = 5.0
+"""A busy period survives a pause of this length."""
+MINIMUM_STAY_SECONDS: Final = 300.0
+"""Time after a move during which load does not move the database again."""
+DISPLACEMENT_RATIO: Final = 4.0
+"""How many times busier a database must be than the one whose dedicated actors it displaces."""
+
+
+class _Period(msgspec.Struct):
+    began: float
+    seen: float
+    rate: float
+
+
+class BusyDatabases:
+    """Tracks the hosted databases that stay busy. Its size is bounded by the lengths of the hosts' reports."""
+
+    def __init__(self) -> None:
+        self._periods: dict[str, _Period] = {}
+
+    def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
+        """Take a `HostReport.busy`. A database is as busy as its busiest copy."""
+        self._periods = {name: one for name, one in self._periods.items() if now - one.seen <= PAUSE_SECONDS}
+        for actor, rate in busy:
+            if rate >= BUSY_QUERIES_PER_SECOND:
+                period = self._periods.setdefault(database_of(actor), _Period(now, now, rate))
+                period.seen, period.rate = now, 0.9 * period.rate + 0.1 * rate
+
+    def candidates(self, now: float) -> list[tuple[str, float]]:
+        """Return the databases that have been busy long enough with their smoothed rates, busiest first."""
+        found = [
+            (name, one.rate)
+            for name, one in self._periods.items()
+            if one.seen - one.began >= SUSTAINED_SECONDS and now - one.seen <= PAUSE_SECONDS
+        ]
+        return sorted(found, key=lambda one: (-one[1], one[0]))
+
+
+def displaced(rates: Mapping[str, float], candidate_rate: float) -> str:
+    """Return the dedicated database that should make way for a hosted one with this rate, or ""."""
+    name = min(rates, key=lambda one: (rates[one], one), default="")
+    return name if name and rates[name] * DISPLACEMENT_RATIO <= candidate_rate else ""
