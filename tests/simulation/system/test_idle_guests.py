@@ -17,12 +17,14 @@ from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
 from raylite.actors.follower.log_store import StoredLogs
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
+from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits
+from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import Assignments
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import PrimaryConfig, copy_directory, follower_name
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, copy_directory, follower_name
 
 HOST, OTHER = "host:enam:90", "host:enam:91"
 
@@ -240,6 +242,56 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         assert sum(bool(first.pieces) for first in dict(reversed(appends)).values()) >= 3
 
     hosted(use, cold=True)
+
+
+def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() -> None:
+    async def use(world: World) -> None:
+        system, database_id = world.system, world.configs["shop"].database_id
+        endpoint, lookups, missed = Around.endpoint, [], []
+
+        async def locate(around: Around, actor: str) -> Any:
+            if actor != "primary:shop":
+                return await endpoint(around, actor)
+            lookups.append(actor)
+            if world.primary("shop") is None:
+                raise Unreachable(actor, "it is closed")
+            return await around.call_process(HOST, "call_guest", actor, "endpoint")
+
+        async def report_missing(_: Around, database: str) -> None:
+            missed.append(database)
+
+        Around.endpoint, Around.report_missing = locate, report_missing
+        guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
+        await world.call(OTHER, "assign", Assignments(50, (guest,)))
+        await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
+        replica = system.actors[OTHER].service.find_guest("replica:shop:enam")
+        assert replica._copy.is_open
+        node = system.nodes["node-1"]
+        system.begin("own", lambda _, around: Replica(own, system.settings_on(node), around), node)
+        await world.rest(2.0)
+        await world.rows("shop", "INSERT INTO t VALUES (1)")
+        await world.rest()
+        assert replica.position == system.actors["own"].service.position == world.primary("shop").position
+        assert world.primary("shop").relay.is_idle
+        assert not missed
+        system.end("own")
+        await world.close("shop")
+        await asyncio.sleep(4)
+        lookups.clear()
+        await asyncio.sleep(4)
+        assert len(lookups) <= 3
+        assert not missed
+        read = encode_payload(Query(database_id, Mode.RUN, (Statement("SELECT n FROM t"),), "", 9.0))
+        assert isinstance(
+            decode_payload(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Answer
+        )
+        replica.fence()
+        assert isinstance(
+            decode_payload(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Failure
+        )
+        await asyncio.gather(*(world.call(OTHER, "call_guest", replica.name, "stop") for _ in range(3)))
+
+    hosted(use)
 
 
 @pytest.mark.parametrize("seconds", [0.0, 0.004, 1.0])

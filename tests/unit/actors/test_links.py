@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, cast
 
+from tests.unit import virtual_loop
+
 from raylite.actors.links import REDIAL, Link
 from raylite.actors.service import Service
 
@@ -53,3 +55,25 @@ def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
         assert 1 <= service.dials <= 1 + took / (REDIAL.first_seconds / 2)
 
     asyncio.run(body())
+
+
+def test_on_demand_link_dials_only_when_wanted() -> None:
+    async def body() -> None:
+        service = Dialling()
+        link = Link(
+            cast(Service, service),
+            "follower:0",
+            on_up=lambda _: None,
+            on_down=lambda: None,
+            handler=lambda _connection, _payload: None,
+            on_demand=True,
+        )
+        await asyncio.sleep(60)
+        assert service.dials == 1
+        link.want()
+        await asyncio.sleep(60)
+        assert service.dials == 2
+        link.close()
+        await asyncio.sleep(0)
+
+    virtual_loop.run(body())
