@@ -34,6 +34,7 @@ from raylite.policies.errors import Error
 from raylite.policies.quorum import Members
 
 LATE_SECONDS = 0.5
+CHECK_SECONDS = 3.0
 
 
 class Directory:
@@ -81,6 +82,14 @@ class Primary(Process):
         self._checkpointing = False
         self.outgoing = Outgoing(self)
         self._tick()
+        if around.on_demand:
+            self.every(CHECK_SECONDS, self._check_followers)
+
+    def _check_followers(self) -> None:
+        """Resume for a silent follower, as a host does once that follower responds to its heartbeat."""
+        leader = self.core.leader
+        if leader is not None and leader.voters.answering(self.now()) < len(leader.members.everyone):
+            self.carry_out(self.core.resume(self.now()))
 
     def resume(self) -> None:
         """As SIGCONT does."""

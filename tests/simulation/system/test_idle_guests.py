@@ -244,6 +244,18 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
     hosted(use, cold=True)
 
 
+def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
+    async def use(world: World) -> None:
+        limits.SETTLED_SECONDS = 2.0
+        await world.rest(1.0)
+        database_id = world.configs["shop"].database_id
+        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 0.5, False)
+        await until(lambda: world.primary("shop") is None)
+        assert "did not finish" in world.system.crashes.pop()
+
+    hosted(use)
+
+
 def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() -> None:
     async def use(world: World) -> None:
         system, database_id = world.system, world.configs["shop"].database_id
