@@ -22,7 +22,7 @@ from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreDropped, StoreGaveUp, StorePiece
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.follower.checkpoint import Checkpoint, first_needed, keep_deleted
+from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, first_needed, keep, keep_deleted
 from raylite.actors.follower.journal import SMALL_BYTES, Journal
 from raylite.actors.follower.records import HEAD_BYTES, PLACE_BYTES, Record, StoreJoined
 from raylite.actors.machine import boottime, token_hex, wall_us
@@ -52,7 +52,8 @@ class StoredLogs:
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
     Most logs are empty and have no leader, so periodic work uses subsets of `_logs`: `_filled` has every log with
-    pieces, `_led` every log that expects heartbeats, and `_damaged` the logs that were given up.
+    pieces, `_led` every log that expects heartbeats, and `_damaged` the logs that were given up. `_kept` has
+    the checkpoint entries of the logs that have not changed since the previous checkpoint.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
@@ -92,6 +93,7 @@ class StoredLogs:
         self._filled = {name: log for name, log in self._logs.items() if log.held.oldest is not None}
         self._damaged = {name: log for name, log in self._logs.items() if log.gave_up}
         self._led: dict[str, core.FollowerLog] = {}
+        self._kept: dict[str, Kept] = {}
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
         self._replies: list[tuple[Later[Payload], Payload]] = []
@@ -242,9 +244,15 @@ class StoredLogs:
             if self.journal.unsynced:
                 self.journal.sync()  # it must not say more than the segments that are left
             try:
-                self.journal.discard(Checkpoint.of(self._logs.values(), first, self._deleted.values()))
+                self.journal.discard(self._checkpoint(first))
             except StorageFull:
                 self._trimmed = True  # it is tried again with what is held then
+
+    def _checkpoint(self, first: int) -> Checkpoint:
+        entries = [self._kept.get(name) or keep(log, first) for name, log in self._logs.items()]
+        # An entry that awaits a record depends on `first`, which only increases.
+        self._kept = {one.database: one for one in entries if one.awaited is Awaited.NOTHING}
+        return Checkpoint(first, (*entries, *self._deleted.values()))
 
     def close(self) -> None:
         """Stores and answers what waits, and closes the journal."""
@@ -269,6 +277,7 @@ class StoredLogs:
         records = [Record(log.database, one) for one in effects if not isinstance(one, _ANSWERS)]
         if records:
             self._wrote = True
+            self._kept.pop(log.database, None)
             try:
                 locations = self.journal.write(records)
             except StorageFull as error:
@@ -305,7 +314,7 @@ class StoredLogs:
             self._deleted[log.database] = keep_deleted(log.database)
 
     def _unlist(self, database: str) -> None:
-        for subset in (self._filled, self._led, self._damaged):
+        for subset in (self._filled, self._led, self._damaged, self._kept):
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:
