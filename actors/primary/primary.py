@@ -322,7 +322,12 @@ class Primary(PastMethods, Service):
                     place,
                 )
                 open_file = partial(
-                    PrimaryFile, generation, self._writer, self._hand_over.put, self.settings.config
+                    PrimaryFile,
+                    generation,
+                    self._writer,
+                    self._hand_over.put,
+                    self.settings.config,
+                    hosted=self.hosting is not None,
                 )
                 self._file = await threads.join(self._workers.run(open_file), discard=PrimaryFile.close)
             except (StorageFull, Unreachable) as error:

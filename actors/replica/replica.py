@@ -239,6 +239,7 @@ class Replica(Service):
     def fence(self) -> None:
         """See `Service.fence`. The replica serves no more reads and applies no more entries."""
         self._copy.closing = True
+        self._copy.stop_reads()
         self._decided.set()
         if self._following is not None:
             self._following.close()
