@@ -26,7 +26,8 @@ from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import PrimaryConfig, ReplicaConfig, copy_directory, follower_name
 
-HOST, OTHER = "host:enam:90", "host:enam:91"
+HOST, OTHER = "unlisted:0", "unlisted:1"
+"""The registry does not take these names for hosts, so it leaves their guests alone."""
 
 
 class World:
