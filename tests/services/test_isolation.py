@@ -164,9 +164,11 @@ def test_greedy_query_is_stopped_before_the_heap_is_full(
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch, config) as host:
-            await host.run(host.blog, "SELECT 1")
-            await host.run(host.shop, "SELECT 1")
-            apsw.hard_heap_limit(8 * HEAP_BYTES)
+            set_limit = apsw.hard_heap_limit
+            set_limit(8 * HEAP_BYTES)
+            monkeypatch.setattr(
+                apsw, "hard_heap_limit", lambda size: set_limit(-1 if size == HEAP_BYTES else size)
+            )
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
             long = host.start(host.blog, ENDLESS, number=34_002)
             hog, step = host.start(host.shop, greedy), 1
