@@ -1,0 +1,300 @@
+"""The registry places databases in hosts, supervises the hosts, and moves databases."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.registry import balancer, hibernation
+from raylite.actors.registry.moves import Moves
+from raylite.actors.registry.reconciler import Reconciler
+from raylite.policies import host_placement, limits, promotion
+from raylite.policies.config import Config
+from raylite.policies.errors import Overloaded, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.system import REGISTRY, primary_name
+
+SHARED = Config(placement="shared")
+
+
+def hosts(system):
+    return sorted(name for name in system.actors if name.startswith(HOST_PREFIX))
+
+
+def guests(system):
+    """Return the running guests of all hosts by name."""
+    services = (system.actors[name].service for name in hosts(system) if system.actors[name].up.is_set())
+    return {guest.name: guest for host in services for guest in host.guests.running()}
+
+
+def dedicated(system):
+    return sorted(name for name in system.actors if name.startswith(("primary:", "replica:")))
+
+
+async def ask(driver, method, *arguments):
+    return await driver.around.call(REGISTRY, method, *arguments, seconds=60.0)
+
+
+async def created(driver, name, replication="disabled", placement="auto"):
+    await ask(driver, "create", name, "enam", "", replication, "", None, "", placement)
+    return await prepared(driver, name)
+
+
+def one_slot():
+    """Give the whole system one dedicated slot, instead of at least one per node."""
+    host_placement.dedicated_slots = balancer.dedicated_slots = lambda config, nodes: 1
+
+
+def test_databases_beyond_the_dedicated_slots_run_in_a_host():
+    async def use(system, driver):
+        one_slot()
+        await created(driver, "a", "auto")
+        await until(lambda: len(dedicated(system)) == 4)
+        assert not hosts(system)
+        await insert(await created(driver, "b", "auto"), 1)
+        await created(driver, "pinned", placement="dedicated")
+        assert hosts(system) == ["host:enam:0"]
+        assert list(guests(system)) == ["primary:b"]
+        assert await ask(driver, "locate", "primary:b") == "host:enam:0"
+        overview = await ask(driver, "overview")
+        assert (overview.hosted, overview.asleep, overview.tolerated_nodes) == (1, 0, 2)
+        assert {"host:enam:0", "primary:pinned"} <= {*overview.actors}
+        assert "primary:b" not in overview.actors
+
+    used(use)
+
+
+def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
+    async def use(system, driver):
+        database = await created(driver, "a", "auto")
+        await insert(database, 1)
+        await created(driver, "listed", "weur")
+        await until(lambda: "replica:listed:weur" in guests(system))
+        assert (await ask(driver, "lookup", "a")).on_demand == ("apac", "enam", "weur")
+        await ask(driver, "open_replica", "a", "weur")
+        assert "replica:a:weur" in guests(system)
+        assert hosts(system) == ["host:enam:0", "host:weur:0"]
+        await until(lambda: not guests(system))
+        assert (await ask(driver, "wake", "a")).on_demand == ("apac", "enam", "weur")
+        assert await rows(database) == [1]
+
+    used(use, config=SHARED, rest_seconds=5.0)
+
+
+def test_full_hosts_hibernate_idle_databases_and_then_refuse():
+    async def use(system, driver):
+        databases = [await created(driver, f"db{number}") for number in range(10)]
+        assert len({system.actors[name].node.name for name in hosts(system)}) == len(hosts(system)) == 2
+        assert len(guests(system)) <= 8
+        await insert(databases[0], 1)
+        hibernation.EVICTION_IDLE_SECONDS = 1000.0  # every database counts as in use
+        await asyncio.sleep(1)
+        with pytest.raises(Overloaded, match="hosts of region 'enam' are full"):
+            for number in range(10):
+                await ask(driver, "wake", f"db{number}")
+
+    used(use, config=Config(placement="shared", host_capacity=4, hosts_per_node=1))
+
+
+@pytest.mark.parametrize("fault", ["killed", "ended", "hung", "killed with the registry"])
+def test_guests_return_after_their_host_fails(fault):
+    async def use(system, driver):
+        database, _ = await created(driver, "a"), await created(driver, "idle")
+        await insert(database, 1)
+        began = system.loop.now
+        if fault == "hung":
+            system.actors["host:enam:0"].process.pause()
+        elif fault == "ended":
+            system.end("host:enam:0")
+        else:
+            system.kill("host:enam:0")
+        if "registry" in fault:
+            system.kill(REGISTRY)
+        await insert(database, 2)
+        assert system.loop.now - began < (4 if fault == "killed" else 15)
+        await until(lambda: "primary:idle" in guests(system))
+        assert await rows(database) == [1, 2]
+
+    used(use, config=SHARED)
+
+
+def test_reports_never_end_a_guest_without_a_lease():
+    async def use(system, driver):
+        await created(driver, "a")
+        entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
+        guest.relay.stop()  # its lease lapses
+        await asyncio.sleep(3 * limits.LEASE_SECONDS)
+        assert not await ask(driver, "report_missing", "a")
+        assert await ask(driver, "report_silent", [entry.database_id]) == ()
+        assert not await ask(driver, "report_lost", "replica:a:enam")
+        assert (guests(system), dedicated(system)) == ({"primary:a": guest}, [])
+
+    used(use, config=SHARED)
+
+
+def test_follower_learns_that_an_idle_guest_does_not_need_it():
+    async def use(system, driver):
+        await created(driver, "a")
+        await asyncio.sleep(15)
+        entry = await ask(driver, "lookup", "a")
+        ids, member = (entry.database_id,), entry.members.current[0].follower
+        assert await ask(driver, "held_by_others", member, ids) == ()
+        assert await ask(driver, "held_by_others", "follower:77", ids) == ids
+
+    used(use, config=SHARED)
+
+
+def test_host_that_misses_an_assignment_gets_a_complete_list():
+    async def use(system, driver):
+        await created(driver, "a")
+        host = system.actors["host:enam:0"].service
+
+        async def lose(change):
+            del host.assign
+            raise Unreachable("host:enam:0", "the message was lost")
+
+        host.assign = lose
+        await created(driver, "b")
+
+    used(use, config=SHARED)
+
+
+def test_host_that_cannot_reach_its_followers_moves_to_another_node():
+    async def use(system, driver):
+        database = await created(driver, "a")
+        actor = system.actors["host:enam:0"]
+        silent = ("follower:0", "follower:1", "follower:2")
+        watch = actor.service._followers
+        watch.__class__ = type("CutOff", (type(watch),), {"silent": silent})
+        await until(lambda: system.actors.get("host:enam:0") not in (None, actor))
+        assert system.actors["host:enam:0"].node is not actor.node
+        await insert(database, 1)
+
+    used(use, config=SHARED)
+
+
+def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_replaced():
+    async def use(system, driver):
+        stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
+        await insert(stuck, 1)
+        actor = system.actors["host:enam:0"]
+        actor.service.guests.stuck["primary:stuck"] = None
+        await until(lambda: system.actors.get("host:enam:0") is not actor)
+        assert await ask(driver, "locate", "primary:neighbour") == "host:enam:1"
+        assert (await ask(driver, "lookup", "stuck")).placement == "dedicated"
+        assert dedicated(system) == ["primary:stuck"]
+        await insert(neighbour, 1)
+        assert await rows(stuck) == [1]
+
+    used(use, config=SHARED)
+
+
+@contextlib.asynccontextmanager
+async def writing(system, database, pause=0.05):
+    """Write during the block and check the rows afterwards. Yield the duration of each write."""
+    durations, done = [], asyncio.Event()
+
+    async def write():
+        while not done.is_set():
+            began = system.loop.now
+            await insert(database, len(durations))
+            durations.append(system.loop.now - began)
+            await asyncio.sleep(pause)
+
+    writer = asyncio.create_task(write())
+    yield durations
+    done.set()
+    await writer
+    assert await rows(database) == [*range(len(durations))]
+
+
+def test_pinning_moves_a_database_both_ways_without_waiting_for_a_lease():
+    async def use(system, driver):
+        database = await created(driver, "a", "weur")
+        async with writing(system, database) as durations:
+            await ask(driver, "set_placement", "a", "dedicated")
+            await until(lambda: not guests(system) and len(dedicated(system)) == 2)
+            await asyncio.sleep(1)
+            await ask(driver, "set_placement", "a", "shared")
+            await until(lambda: len(guests(system)) == 2 and not dedicated(system))
+        assert max(durations) < 1.0
+
+    used(use, config=SHARED)
+
+
+def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
+    async def use(system, driver):
+        database = await created(driver, "a")
+        guest = guests(system)["primary:a"]
+
+        async def refuse(seconds):
+            del guest.drain
+            return False
+
+        guest.drain = refuse
+        await ask(driver, "set_placement", "a", "dedicated")
+        await until(lambda: dedicated(system))
+        await until(lambda: not dedicated(system), 5)
+        await insert(database, 1)
+        assert guests(system) == {"primary:a": guest}
+        await until(lambda: not guests(system))
+        assert await rows(database) == [1]
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.parametrize("target", ["dedicated", "shared"])
+@pytest.mark.parametrize(("owner", "step"), [(Moves, "_drain"), (Reconciler, "_stop")])
+def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, owner, step):
+    async def use(system, driver):
+        database = await created(driver, "a", placement="shared" if target == "dedicated" else "dedicated")
+        await insert(database, 1)
+        original = getattr(owner, step)
+
+        async def die(*arguments, **keywords):
+            setattr(owner, step, original)
+            system.kill(REGISTRY)
+            await asyncio.sleep(1)
+
+        setattr(owner, step, die)
+        with contextlib.suppress(Unreachable):
+            await ask(driver, "set_placement", "a", target)
+        expected = ([], ["primary:a"]) if target == "dedicated" else (["primary:a"], [])
+        await until(lambda: (list(guests(system)), dedicated(system)) == expected)
+        await insert(database, 2)
+        assert await rows(database) == [1, 2]
+
+    used(use)
+
+
+def test_database_that_stays_busy_displaces_an_idle_one():
+    async def use(system, driver):
+        one_slot()
+        promotion.BUSY_QUERIES_PER_SECOND, promotion.SUSTAINED_SECONDS = 1.0, 5.0
+        idle, busy = await created(driver, "idle"), await created(driver, "busy")
+        async with writing(system, busy, 0.3):
+            await asyncio.sleep(4)
+            assert dedicated(system) == [primary_name("idle")]
+            await until(lambda: dedicated(system) == [primary_name("busy")])
+        async with writing(system, idle, 0.3):
+            await asyncio.sleep(20)
+        assert dedicated(system) == [primary_name("busy")], "both stay for a while"
+
+    used(use)
+
+
+def test_hung_host_does_not_delay_other_databases():
+    async def use(system, driver):
+        await created(driver, "hosted", placement="shared")
+        system.actors["host:enam:0"].process.pause()
+        deleting = asyncio.create_task(ask(driver, "delete", "hosted"))
+        await asyncio.sleep(0.1)
+        async with asyncio.timeout(2):
+            await created(driver, "other")
+        await deleting
+
+    used(use, cold=False)
