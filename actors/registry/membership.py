@@ -15,11 +15,9 @@ from raylite.actors.registry.hibernation import Hibernation
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.waking import Waking
 from raylite.actors.service import Hold
-from raylite.actors.stream.codec import encode_payload
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
-from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.system import primary_name
 
 _REMINDED_AT_ONCE: Final = 8
@@ -49,13 +47,7 @@ class Membership:
             return bool(noted) and follower not in noted
         actor = primary_name(entry.name)
         primary = self._cluster.actor(Primary, actor, host=entry.host, seconds=limits.REGISTRY_SECONDS)
-        if entry.host:  # a primary vouches for its members only while it has a lease, which a read renews
-            statements = (Statement("SELECT 1", ()),)
-            read = Query(
-                entry.database_id, Mode.RUN, statements, "", limits.REGISTRY_SECONDS, True, expect_read=True
-            )
-            await primary.ask(encode_payload(read))
-        members = (await primary.status()).members
+        members = await primary.current_members() if entry.host else (await primary.status()).members
         return bool(members) and follower not in members
 
     def remind_followers(self, entry: DatabaseEntry) -> None:
