@@ -46,7 +46,8 @@ class Waking:
     async def wake(self, name: str) -> DatabaseEntry:
         """See `Registry.wake`."""
         if name not in self._outcomes:
-            if entry := self._databases.active(name):
+            entry, run = self._databases.active(name), self._reconciler.primary_run(name)
+            if entry and run and run.is_started:
                 return entry
             if len(self._outcomes) >= _WAITING_WAKES:
                 raise Overloaded(f"{_WAITING_WAKES:,} databases are waiting to wake.", _WAITING_WAKES)
@@ -87,7 +88,10 @@ class Waking:
     async def _start_primary(self, name: str, turn: contextlib.AsyncExitStack) -> tuple[DatabaseEntry, bool]:
         """Return the active entry, and whether this call woke the database. A dedicated one takes a `turn`."""
         async with self._databases.locked(name):
-            if entry := self._databases.active(name):
+            if entry := self._databases.active(
+                name
+            ):  # the caller should learn why the primary does not start
+                await self._reconciler.reconcile(name, replicas=False)
                 return entry, False
             async with self._room:
                 entry = await self._databases.get(name)
