@@ -396,6 +396,16 @@ class Registry(TokenMethods, PrimaryMethods):
             await self._enlistment.found(entry)
         return entry if fork is None else await self.wake(name)
 
+    async def ensure(
+        self, name: str, location_hint: str, near: str, placement: str = "auto"
+    ) -> DatabaseEntry:
+        """Return a database as `lookup` does, and create it if it does not exist. Safe to repeat."""
+        with contextlib.suppress(DatabaseNotFound):
+            return await self.lookup(name)
+        with contextlib.suppress(DatabaseExists):
+            return await self.create(name, location_hint, near, "auto", placement=placement)
+        return await self.lookup(name)
+
     async def wake(self, name: str) -> DatabaseEntry:
         """Return a database's active entry, and start its primary if it hibernates. The primary may not be open yet.
 

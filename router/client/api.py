@@ -32,8 +32,6 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG, Config, check_running_config, checked_overrides
 from raylite.policies.errors import (
-    DatabaseExists,
-    DatabaseNotFound,
     NoQuorum,
     NotAllowed,
     Unreachable,
@@ -503,18 +501,9 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
 
 
 async def _find(name: str, *, create: bool, hint: str, near: str, placement: PlacementMode) -> DatabaseEntry:
-    # The lookup comes first, because a connection to an existing database must not wait for catalogue writes.
-    try:
-        return await _ask_registry(lambda registry: registry.lookup(name))
-    except DatabaseNotFound:
-        if not create:
-            raise
-    try:
-        return await _ask_registry(
-            lambda registry: registry.create(name, hint, near, "auto", "", None, "", placement.value)
-        )
-    except DatabaseExists:  # somebody else made it meanwhile, or an attempt whose answer was lost
-        return await _ask_registry(lambda registry: registry.lookup(name))
+    if create:
+        return await _ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
+    return await _ask_registry(lambda registry: registry.lookup(name))
 
 
 def _registry(seconds: float = limits.START_SECONDS) -> Registry:
