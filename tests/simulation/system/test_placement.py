@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 
 import pytest
-from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.registry import balancer, hibernation
+from raylite.actors.registry import audit, balancer, hibernation, overview
+from raylite.actors.registry.followers import Enlistment
 from raylite.actors.registry.moves import Moves
 from raylite.actors.registry.reconciler import Reconciler
 from raylite.policies import host_placement, limits, promotion
@@ -60,10 +61,10 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         assert hosts(system) == ["host:enam:0"]
         assert list(guests(system)) == ["primary:b"]
         assert await ask(driver, "locate", "primary:b") == "host:enam:0"
-        overview = await ask(driver, "overview")
-        assert (overview.hosted, overview.asleep, overview.tolerated_nodes) == (1, 0, 2)
-        assert {"host:enam:0", "primary:pinned"} <= {*overview.actors}
-        assert "primary:b" not in overview.actors
+        found = await ask(driver, "overview")
+        assert (found.hosted, found.asleep, found.tolerated_nodes) == (1, 0, 2)
+        assert {"host:enam:0", "primary:pinned"} <= {*found.actors}
+        assert "primary:b" not in found.actors
 
     used(use)
 
@@ -94,8 +95,7 @@ def test_full_hosts_hibernate_idle_databases_and_then_refuse():
         hibernation.EVICTION_IDLE_SECONDS = 1000.0  # every database counts as in use
         await asyncio.sleep(1)
         with pytest.raises(Overloaded, match="hosts of region 'enam' are full"):
-            for number in range(10):
-                await ask(driver, "wake", f"db{number}")
+            await asyncio.gather(*(ask(driver, "wake", f"db{number}") for number in range(10)))
 
     used(use, config=Config(placement="shared", host_capacity=4, hosts_per_node=1))
 
@@ -283,6 +283,40 @@ def test_database_that_stays_busy_displaces_an_idle_one():
         async with writing(system, idle, 0.3):
             await asyncio.sleep(20)
         assert dedicated(system) == [primary_name("busy")], "both stay for a while"
+
+    used(use)
+
+
+def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
+    async def use(system, driver):
+        found, calls = Enlistment.found, []
+
+        async def counted(self, entry):
+            calls.append(entry.name)
+            await found(self, entry)
+
+        Enlistment.found = counted
+        entries = await asyncio.gather(*(ask(driver, "ensure", "a", "", "enam") for _ in range(3)))
+        assert len({one.database_id for one in entries}) == 1
+        await ask(driver, "wake", "a")
+        assert calls == ["a"]
+
+    used(use, config=SHARED)
+
+
+def test_overview_of_a_large_system_relies_on_the_audit():
+    async def use(system, driver):
+        overview.CHECKED_DATABASES, audit.PAGE_DATABASES = 1, 2
+        entries = [await driver.entry(f"db{number}") for number in range(5)]
+        found = await ask(driver, "overview")
+        assert (found.asleep, found.tolerated_nodes) == (5, 2)
+        registry = system.actors[REGISTRY].service
+        registry._audit._repair = lambda entry, gone: asyncio.sleep(0)
+        last = entries[-1]
+        give_up(system, last.members.current[0].follower, last.database_id)
+        for _ in range(3):
+            await registry._audit.step()
+        assert (await ask(driver, "overview")).tolerated_nodes == 1
 
     used(use)
 

@@ -2,11 +2,13 @@
 
 import asyncio
 
+import msgspec
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.registry.schema import MIGRATIONS, migrate
 from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
+from raylite.policies.quorum import Members
 
 COUNTER = (*MIGRATIONS, ("CREATE TABLE counter (n NOT NULL)", "INSERT INTO counter VALUES (0)"))
 INCREMENT = "UPDATE counter SET n = n + 1"
@@ -51,3 +53,25 @@ def test_catalogue_of_a_later_release_is_refused(catalogue):
     with pytest.raises(UnsupportedVersion, match=f"version {len(COUNTER)}, .* 1 to {len(MIGRATIONS)}"):
         asyncio.run(catalogue.prepare())
     assert state(catalogue) == (0, len(COUNTER))
+
+
+def test_marker_tables_become_states(tmp_path):
+    database = CatalogueDatabase(tmp_path / "old")
+    catalogue, members = database.catalogue, msgspec.msgpack.encode(Members(()))
+
+    async def case():
+        await migrate(catalogue._run_all, MIGRATIONS[:3])
+        for name in ("active", "creating", "hibernated", "recovering"):
+            has_log = name in ("active", "hibernated")
+            insert = "INSERT INTO databases VALUES (?1, ?1, ?2, 'enam', '', 'auto', 0)"
+            await catalogue.run(insert, name, members if has_log else None)
+        await catalogue.run("INSERT INTO asleep VALUES ('creating', 0), ('hibernated', 0)")
+        await catalogue.run("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
+        await catalogue.run("INSERT INTO told VALUES ('told')")
+        await catalogue.prepare()
+        assert [one.state == one.name for one in await catalogue.all()] == [True] * 4
+        assert (await catalogue.count(), await catalogue.count(awake=True)) == (4, 2)
+        assert [one.database_id for one in await catalogue.untold()] == ["untold"]
+
+    asyncio.run(case())
+    database.engine.close()
