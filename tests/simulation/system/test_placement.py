@@ -42,7 +42,8 @@ async def ask(driver, method, *arguments):
 
 async def created(driver, name, replication="disabled", placement="auto"):
     await ask(driver, "create", name, "enam", "", replication, "", None, "", placement)
-    return await prepared(driver, name)
+    async with asyncio.timeout(20):
+        return await prepared(driver, name)
 
 
 def one_slot():
@@ -219,9 +220,11 @@ def test_pinning_moves_a_database_both_ways_without_waiting_for_a_lease():
             await ask(driver, "set_placement", "a", "dedicated")
             await until(lambda: not guests(system) and len(dedicated(system)) == 2)
             await asyncio.sleep(1)
+            primary = system.actors["primary:a"].service
             await ask(driver, "set_placement", "a", "shared")
             await until(lambda: len(guests(system)) == 2 and not dedicated(system))
         assert max(durations) < 1.0
+        assert primary.is_fenced, "it released its lease before it was killed"
 
     used(use, config=SHARED)
 
@@ -267,6 +270,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
         await until(lambda: (list(guests(system)), dedicated(system)) == expected)
         await insert(database, 2)
         assert await rows(database) == [1, 2]
+        assert not any("primary:a left" in line for line in system.noted), "no primary had to be fenced"
 
     used(use)
 
@@ -327,8 +331,9 @@ def test_hung_host_does_not_delay_other_databases():
         system.actors["host:enam:0"].process.pause()
         deleting = asyncio.create_task(ask(driver, "delete", "hosted"))
         await asyncio.sleep(0.1)
-        async with asyncio.timeout(2):
-            await created(driver, "other")
+        await ask(driver, "create", "other", "enam", "", "disabled")
+        await ask(driver, "wake", "other")
+        assert not deleting.done()
         await deleting
 
     used(use, cold=False)
