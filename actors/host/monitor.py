@@ -18,6 +18,7 @@ from raylite.policies.system import database_of
 _IDLE_CHECKED: Final = 20
 """Idle, healthy guests whose status is checked in each round. They take turns."""
 _NAMED_PROBLEMS: Final = 5
+_UNKNOWN: Final = ActorStatus("", "", "", 0, "")
 BUSIEST_GUESTS: Final = 100
 """Guests of each host that `raylite top` and the web page follow."""
 
@@ -97,17 +98,18 @@ class Monitor:
                 or one.idleness.seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        self._new = {one for one in due if one not in self._last}
+        new, self._new = self._new, {one for one in due if one not in self._last}
         self._recent_queries, self._lag_ms = {}, 0.0
         for one in due:
             status = await _status_of(one)
-            before = self._last.pop(one, None) or ActorStatus(one.name, "", one.region, 0, "")
+            before = self._last.pop(one, _UNKNOWN)
             self._last[one] = status
             self._recent_queries[one] = status.work.queries - before.work.queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag is that of an old write
                 self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
-            for event in log.changes(before, status):
-                log.note(event)
+            if one not in self._new:
+                for event in log.changes(_UNKNOWN if one in new else before, status):
+                    log.note(event)
 
 
 async def _status_of(guest: Copy) -> ActorStatus:
