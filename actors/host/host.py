@@ -26,6 +26,8 @@ from raylite.policies.system import Settings
 
 GUEST_DESCRIPTORS: Final = 16
 """File descriptors that are set aside for each guest."""
+BUFFER_BYTES: Final = 1 << 30
+"""Budget for the guests' replication windows, idempotency keys and bookmark histories."""
 _OWN_DESCRIPTORS: Final = 256
 """File descriptors that a host's process keeps for Ray and for connections."""
 
@@ -69,7 +71,12 @@ class Host(Service):
         guests = self.guests
         idle, busy = self._load.sample(guests.running())
         return HostReport(
-            self._capacity, guests.sync_request, tuple(guests.stuck), idle, busy, self._followers.silent
+            self._current_capacity(),
+            guests.sync_request,
+            tuple(guests.stuck),
+            idle,
+            busy,
+            self._followers.silent,
         )
 
     async def bookmarks(self, source: str, version: int) -> GuestBookmarks:
@@ -121,6 +128,13 @@ class Host(Service):
         await self.guests.stop()
         await super().stop()
         await self._sqlite.stop()
+
+    def _current_capacity(self) -> int:
+        """Shrink the capacity while the guests' buffers exceed their budget, so that idle guests hibernate."""
+        held_bytes = sum(one.memory_bytes for one in self.guests.running())
+        if held_bytes <= BUFFER_BYTES:
+            return self._capacity
+        return max(1, min(self._capacity, len(self.guests) * BUFFER_BYTES // held_bytes))
 
     def _primaries(self) -> Iterator[Primary]:
         return (one for one in self.guests.running() if isinstance(one, Primary))
