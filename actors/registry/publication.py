@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
 
-_COALESCE_SECONDS: Final = 0.02
+_COALESCE_SECONDS: Final = 0.1
 """Pause after each message, during which changes gather for the next."""
 
 
