@@ -67,6 +67,13 @@ class Surroundings(Protocol):
         """Return the named actor's current endpoint, or raise `Unreachable`."""
         ...
 
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
+
+        Without `refresh`, or if the registry does not respond, the result is the last known location.
+        """
+        ...
+
     def host(self) -> str:
         """Return the address at which other nodes reach this node."""
         ...
@@ -149,7 +156,7 @@ class Service:
         around.keep_log(self.place("logs"), name)
         self._party = Party(self.identity, self.handle, around.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._is_stopping = self._has_stopped = False
+        self._is_stopping = self._has_stopped = self._has_failed_dial = False
         if hosting is None:
             loop = asyncio.get_running_loop()
             self.tls: Tls | None = tls_from_environment(os.environ)
@@ -239,11 +246,14 @@ class Service:
         )
 
     async def _open_channel(self, actor: str, handler: Handler) -> Connection:
-        if is_copy(actor):  # it can move between processes that stay alive
-            trunk = await self._trunks.to_endpoint(await self.around.endpoint(actor))
-        else:
-            trunk = await self._trunks.to_process(actor)
-        return await trunk.open(actor, replace(self._party, handler=handler), Connection)
+        process = actor
+        if is_copy(actor):  # a failed attempt may mean that it has moved
+            process = await self.around.process_of(actor, refresh=self._has_failed_dial)
+        self._has_failed_dial = True
+        trunk = await self._trunks.to_process(process)
+        connection = await trunk.open(actor, replace(self._party, handler=handler), Connection)
+        self._has_failed_dial = False
+        return connection
 
     async def ask_once(self, actor: str, payload: Payload) -> Payload | None:
         """Send one request over a new connection and return the response. Raises an `Error`."""

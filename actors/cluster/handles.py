@@ -217,6 +217,10 @@ class RaySurroundings(Calls):
             partial(self.call, actor, "endpoint", seconds=limits.CONNECT_SECONDS), actor
         )
 
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        """See `Surroundings.process_of`."""
+        return await self.locations.process_of(actor, refresh=refresh)
+
     def host(self) -> str:
         """The address of this node that other nodes reach."""
         return str(ray.util.get_node_ip_address())

@@ -86,6 +86,10 @@ class GuestSurroundings:
         """See `Surroundings.endpoint`."""
         return await self._host.endpoint(actor)
 
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        """See `Surroundings.process_of`."""
+        return await self._host.process_of(actor, refresh=refresh)
+
     def host(self) -> str:
         """See `Surroundings.host`."""
         return self._host.host()

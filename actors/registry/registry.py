@@ -328,6 +328,11 @@ class Registry(TokenMethods, PrimaryMethods):
         await self._wait_until_open()
         return self._awake.host_of(actor)
 
+    async def locate_all(self, actors: Sequence[str]) -> list[str]:
+        """As `locate`, for several actors."""
+        await self._wait_until_open()
+        return [self._awake.host_of(actor) for actor in actors]
+
     async def overview(self) -> Overview:
         """Return the actors that should run, and how many nodes may be lost."""
         if has_quorum := self.primary.has_quorum():

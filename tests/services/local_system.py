@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -50,6 +51,11 @@ class LocalSurroundings:
         if actor not in self.services:
             raise Unreachable(actor, "there is no such service")
         return await self.services[actor].endpoint()
+
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        with contextlib.suppress(Unreachable):
+            return (await self.endpoint(actor)).host_actor or actor
+        return actor
 
     def host(self) -> str:
         return "127.0.0.1"
