@@ -1,0 +1,190 @@
+"""A host follows versioned assignments, and starts and stops its guests safely."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from tests.unit.virtual_loop import run
+
+from raylite.actors.cluster.locations import Locations
+from raylite.actors.host import guest, guests
+from raylite.actors.host.guests import Guests
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+from raylite.policies.hosting import Assignments
+from raylite.policies.quorum import Members
+from raylite.policies.system import PrimaryConfig, primary_name
+
+
+class Service:
+    """Stands in for a primary. It opens in a second, and stops once `may_stop` is set."""
+
+    def __init__(self, config, _settings, around, hosting):
+        self.name, self.around, self.served = primary_name(config.database), around, self
+        self.is_fenced = self.is_stopped = False
+        self.may_stop = asyncio.Event()
+        self.may_stop.set()
+        hosting.host.started.append(self)
+
+    def add_to(self, _totals):
+        pass
+
+    async def up(self):
+        await asyncio.sleep(1)
+
+    def fence(self):
+        self.is_fenced = True
+
+    async def stop(self):
+        await self.may_stop.wait()
+        self.is_stopped = True
+
+
+class Host:
+    def __init__(self):
+        self.started, self.tasks = [], []
+        self.around = self.settings = self.served = None
+        self.guests = Guests(SimpleNamespace(host=self), lambda: None)
+
+    def hold(self, work):
+        self.tasks.append(asyncio.create_task(work))
+
+    async def assign(self, version, opened=(), closed=(), *, complete=False, request=0):
+        configs = tuple(PrimaryConfig(name, name, Members(()), "enam", "") for name in opened)
+        await self.guests.assign(
+            Assignments(version, configs, tuple(map(primary_name, closed)), complete, request)
+        )
+
+    @property
+    def running(self):
+        return [one.name.removeprefix("primary:") for one in self.guests.running()]
+
+
+@pytest.fixture
+def in_host(monkeypatch):
+    monkeypatch.setattr(guest, "Primary", Service)
+    monkeypatch.setattr(guests, "boottime", lambda: asyncio.get_running_loop().time())
+
+    def play(case):
+        async def main():
+            host = Host()
+            await case(host)
+            await host.guests.stop()
+            for task in host.tasks:
+                task.cancel()
+            await asyncio.gather(*host.tasks, return_exceptions=True)
+
+        run(main())
+
+    return play
+
+
+def test_delayed_assignments_change_nothing(in_host):
+    async def case(host):
+        await host.assign(3, closed="a")
+        await host.assign(2, "a")
+        await host.assign(5, "b")
+        await host.assign(4, closed="b")
+        await host.assign(1, "a", complete=True)
+        assert host.running == ["b"]
+        await host.assign(7, "c", complete=True)
+        await host.assign(6, "d")
+        assert host.running == ["c"]
+
+    in_host(case)
+
+
+def test_delayed_assignment_is_ignored_after_its_close_was_forgotten(in_host, monkeypatch):
+    monkeypatch.setattr(guests, "REMEMBERED_CLOSES", 2)
+
+    async def case(host):
+        await host.assign(2, closed="a")
+        await host.assign(3, closed="bc")
+        await host.assign(1, "a")
+        assert not host.started
+
+    in_host(case)
+
+
+def test_failed_guest_is_fenced_at_once_and_restarts_only_with_a_newer_list(in_host):
+    async def case(host):
+        await host.assign(1, "ab", complete=True, request=host.guests.sync_request)
+        first, earlier = host.started[0], host.guests.sync_request
+        first.around.leave()
+        assert first.is_fenced
+        await asyncio.sleep(30)
+        await host.assign(2, "ab", complete=True, request=earlier)
+        assert host.running == ["b"]
+        await host.assign(3, "ab", complete=True, request=host.guests.sync_request)
+        first.around.crash(Unreachable("a", "a late fault of the first run"))
+        assert sorted(host.running) == ["a", "b"]
+        assert not host.guests.sync_request
+
+    in_host(case)
+
+
+def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
+    async def case(host):
+        clock, waits = asyncio.get_running_loop().time, []
+        for version in range(1, 10):
+            await host.assign(version, "a", complete=True, request=host.guests.sync_request)
+            began = clock()
+            host.started[-1].around.crash(Unreachable("a", "a fault"))
+            while not host.guests.sync_request:
+                await asyncio.sleep(0.01)
+            waits.append(clock() - began)
+        assert waits[0] < 0.2 < 2 < waits[-1] <= guests.RESTART.most_seconds + 0.1
+
+    in_host(case)
+
+
+def test_successor_waits_until_the_earlier_run_has_stopped(in_host):
+    async def case(host):
+        await host.assign(1, "a")
+        first = host.started[0]
+        first.may_stop.clear()
+        with pytest.raises(Unreachable, match="cannot be stopped"):
+            await host.assign(2, closed="a")
+        await host.assign(3, "a")
+        await asyncio.sleep(limits.STUCK_SECONDS)
+        assert (host.started, list(host.guests.stuck)) == ([first], ["primary:a"])
+        first.may_stop.set()
+        await asyncio.sleep(0.1)
+        assert (host.running, host.guests.stuck, first.is_stopped) == (["a"], {}, True)
+
+    in_host(case)
+
+
+def test_restarted_host_opens_first_what_clients_ask_for(in_host):
+    async def case(host):
+        names = [f"n{number}" for number in range(100)]
+        await host.assign(1, names, complete=True)
+        assert host.running == names[: guests.OPENING_IN_BACKGROUND]
+        for name in names[:50:-1]:
+            host.guests.find(primary_name(name))
+        assert len(host.running) == guests.OPENING_ON_DEMAND
+        assert names[-1] in host.running
+        await asyncio.sleep(60)
+        assert host.running == names
+
+    in_host(case)
+
+
+def test_lookups_of_many_guests_share_calls_to_the_registry():
+    calls = []
+
+    async def call(_actor, _method, actors, *, seconds):
+        calls.append(actors)
+        if len(calls) > 1:
+            raise Unreachable("the registry", f"no response within {seconds} s")
+        return ["host:enam:0"] * len(actors)
+
+    async def case():
+        locations, names = Locations(call), [f"primary:{number}" for number in range(500)]
+        for refresh, expected_calls in ((False, 1), (False, 1), (True, 2)):
+            found = await asyncio.gather(*(locations.process_of(one, refresh=refresh) for one in names))
+            assert (set(found), len(calls)) == ({"host:enam:0"}, expected_calls)
+
+    run(case())
