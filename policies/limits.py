@@ -369,8 +369,6 @@ FOUNDING_SECONDS = 300.0
 """Whoever comes while another process starts the system waits so long for it."""
 START_SECONDS = 60.0
 """An actor process is up within this time, or something is wrong."""
-WATCHED_DATABASES = 1000
-"""A process that uses no more is told of these alone by the routing actor, else of all that are awake."""
 CATALOGUE_PART = 10_000
 """So many databases the registry reads from its catalogue at once."""
 WATCH_SECONDS = 20.0

@@ -145,7 +145,7 @@ def main() -> None:
     show_default=True,
     metavar="SECONDS",
     help="Stop a database's processes after this many seconds without a query. "
-    "The next query wakes the database. 0 disables hibernation.",
+    "The next query wakes the database. With 0, only a full host hibernates databases.",
 )
 @click.option(
     "--retention",

@@ -107,7 +107,8 @@ def init(
         cold: The location of cold storage: a directory that all nodes share, a URL (`s3://`, `gs://` or `az://`), or
             `"off"`. The default is the previous setting. On the first start, the default is a subdirectory of the data
             directory.
-        hibernate: The number of idle seconds after which a database hibernates. 0 disables hibernation.
+        hibernate: The number of idle seconds after which a database hibernates. With 0, only a full host hibernates
+            databases.
         retention: The number of days of history to keep for time travel. 0 keeps the previous setting, or selects 30
             days on the first start.
         settings: Timeouts and limits, as a mapping such as `{"transaction_seconds": 120}` or as a `Config`. They are
