@@ -28,7 +28,7 @@ class Service:
         self.may_stop.set()
         hosting.host.started.append(self)
 
-    def add_to(self, _totals):
+    def join_host(self, _totals):
         pass
 
     async def up(self):
@@ -135,7 +135,8 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
             while not host.guests.sync_request:
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
-        assert waits[0] < 0.2 < 2 < waits[-1] <= guests.RESTART.most_seconds + 0.1
+        assert waits[0] < 0.2
+        assert 2 < waits[-1] <= guests.RESTART.most_seconds + 0.1
 
     in_host(case)
 
