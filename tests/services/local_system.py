@@ -246,6 +246,8 @@ class LocalSystem:
     async def end(self, name: str) -> None:
         """Stop one service; its name is free then."""
         await self.around.services.pop(name).stop()
+        if connection := self._connections.pop(name, None):  # this side may not have noticed yet
+            connection.close()
 
     async def stop(self) -> None:
         for connection in self._connections.values():

@@ -12,9 +12,10 @@ from raylite.router.client.background import background
 def test_placement_reaches_the_registry(monkeypatch):
     created, create = {}, Registry.create
 
-    async def record(registry, name, *arguments):
-        created[name] = arguments[-1]
-        return await create(registry, name, *arguments)
+    async def record(registry, name, *arguments, **options):
+        entry = await create(registry, name, *arguments, **options)
+        created[name] = entry.placement
+        return entry
 
     monkeypatch.setattr(Registry, "create", record)
     with raylite.local(settings=raylite.Config(), placement="dedicated"):

@@ -114,7 +114,7 @@ def test_connect_reports_a_mistyped_region(shop, monkeypatch):
     with pytest.raises(InvalidName, match="wuer"):
         raylite.connect("shop", region="wuer")
     settings = msgspec.structs.replace(api.settings(), virtual=())
-    monkeypatch.setattr(api, "settings", lambda: settings)
+    monkeypatch.setattr(api._process, "settings", settings)
     monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="weur")]))
     with pytest.warns(RuntimeWarning, match="wuer"):
         raylite.connect("shop", region="wuer")
