@@ -154,7 +154,9 @@ class Reconciler:
         entry = await self.enlist(entry)
         nodes, regions = await self._surveyor.nodes(cached=True), await self._surveyor.regions(cached=True)
         entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
-        if wakes_dedicated(entry.placement, self._config, len(nodes), self._awake.load("")):
+        if wakes_dedicated(
+            entry.placement, self._config, len(nodes), self._awake.load("") + self._awake.hosted
+        ):
             with self._awake.reserved(actor, ""):
                 yield entry
         else:

@@ -66,6 +66,10 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         assert (found.hosted, found.asleep, found.tolerated_nodes) == (1, 0, 2)
         assert {"host:enam:0", "primary:pinned"} <= {*found.actors}
         assert "primary:b" not in found.actors
+        for name in ("a", "pinned"):
+            await ask(driver, "delete", name)
+        await created(driver, "c")
+        assert not dedicated(system), "the free slot is kept for a busy database"
 
     used(use)
 

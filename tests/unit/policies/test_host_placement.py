@@ -9,7 +9,7 @@ from raylite.policies.host_placement import HostLoad, choose_host, needs_host, n
 
 
 @pytest.mark.parametrize(
-    ("own", "system", "dedicated", "expected"),
+    ("own", "system", "awake", "expected"),
     [
         ("auto", "auto", 7, True),
         ("auto", "auto", 8, False),
@@ -19,8 +19,8 @@ from raylite.policies.host_placement import HostLoad, choose_host, needs_host, n
         ("shared", "dedicated", 0, False),
     ],
 )
-def test_own_placement_overrides_the_systems(own, system, dedicated, expected):
-    assert wakes_dedicated(own, Config(placement=system), 2, dedicated) is expected
+def test_own_placement_overrides_the_systems(own, system, awake, expected):
+    assert wakes_dedicated(own, Config(placement=system), 2, awake) is expected
 
 
 def test_further_host_starts_ahead_for_primaries_only():
