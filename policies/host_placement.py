@@ -57,6 +57,13 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
     return best.name if best else ""
 
 
+def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
+    """As `choose_host`, but ignore `node` if its hosts are much fuller than another. A new node thus gets guests."""
+    with_room = [host for host in hosts if host.guests < host.capacity]
+    fewest = min((host.guests for host in with_room), default=0)
+    return choose_host([host for host in with_room if host.guests <= fewest + _headroom(host.capacity)], node)
+
+
 def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     """Return whether a region should start another host. A replica only justifies one if no host has room."""
     if not for_primary:
@@ -74,4 +81,8 @@ def node_for_host(hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_nod
 
 def excess_guests(guests: int, capacity: int) -> int:
     """Return how many guests a host must lose to regain its headroom."""
-    return max(0, guests - capacity + max(1, capacity // _HEADROOM_SHARE))
+    return max(0, guests - capacity + _headroom(capacity))
+
+
+def _headroom(capacity: int) -> int:
+    return max(1, capacity // _HEADROOM_SHARE)

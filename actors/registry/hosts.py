@@ -17,8 +17,15 @@ from raylite.actors.registry.versions import Versions
 from raylite.actors.service import Hold
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.host_placement import HostLoad, choose_host, needs_host, node_for_host
+from raylite.policies.host_placement import (
+    HostLoad,
+    choose_host,
+    choose_host_for_wake,
+    needs_host,
+    node_for_host,
+)
 from raylite.policies.hosting import HostReport, host_name
+from raylite.policies.lru import SqlCache
 from raylite.policies.system import Settings, database_of, primary_name
 
 _ROOM_SECONDS: Final = 3.0
@@ -27,6 +34,8 @@ _START_SECONDS: Final = 0.8 * limits.CALL_SECONDS
 """Time that a guest waits for a host that is starting. The caller gets the reason before its own call times out."""
 _EVICTION_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests while a guest waits."""
+_REMEMBERED_GUESTS: Final = 65_536
+"""Closed guests whose nodes are remembered. Any other guest may have to restore its file from cold storage."""
 
 
 class Hosts:
@@ -50,6 +59,7 @@ class Hosts:
         self._supervisors: dict[str, HostSupervisor] = {}
         self._changed = asyncio.Event()
         self._refreshed_at: dict[str, float] = {}
+        self._last_nodes: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
 
     @property
     def names(self) -> list[str]:
@@ -71,9 +81,16 @@ class Hosts:
         self._changed.set()
         self._changed = asyncio.Event()
 
+    def closed(self, actor: str, host: str) -> None:
+        """Note that a guest has left a host, whose node keeps the guest's files."""
+        self._last_nodes.put(actor, self[host].node)
+        self.changed()
+
     @contextlib.asynccontextmanager
     async def place(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
         """Reserve room for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
+
+        Without a `node`, the guest's last node is preferred.
 
         Raises:
             Overloaded: The region's hosts are full of databases that are in use.
@@ -85,7 +102,8 @@ class Hosts:
             loads = self._loads(region)
             if needs_host([one for one in loads if not self[one.name].is_retiring], for_primary=is_primary):
                 self._start_host(region, in_region)
-            if host := choose_host(loads, node):
+            last_node = self._last_nodes.get(actor, "")
+            if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
                 break
             await self._wait_for_room(actor, region, boottime() - began)
         with self._awake.reserved(actor, host):

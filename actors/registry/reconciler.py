@@ -238,7 +238,7 @@ class Reconciler:
     async def _stop(self, run: Run, *, gracefully: bool) -> None:
         if run.host:
             await self._hosts[run.host].assign(stop=(run.actor,))
-            self._hosts.changed()
+            self._hosts.closed(run.actor, run.host)
             return
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):

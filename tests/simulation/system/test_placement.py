@@ -341,3 +341,18 @@ def test_hung_host_does_not_delay_other_databases():
         await deleting
 
     used(use, cold=False)
+
+
+def test_database_wakes_on_the_node_that_has_its_file():
+    async def use(system, driver):
+        host_placement.SPREAD_GUESTS = 1
+        await created(driver, "a")
+        await created(driver, "b")
+        await until(lambda: len(hosts(system)) == 2)
+        await asyncio.sleep(3)
+        await created(driver, "c")
+        assert await ask(driver, "locate", "primary:c") == "host:enam:1"
+        await until(lambda: not guests(system))
+        assert (await ask(driver, "wake", "c")).host == "host:enam:1"
+
+    used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)

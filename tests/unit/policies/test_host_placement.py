@@ -5,7 +5,14 @@ import pytest
 from raylite.policies import promotion
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.config import Config
-from raylite.policies.host_placement import HostLoad, choose_host, needs_host, node_for_host, wakes_dedicated
+from raylite.policies.host_placement import (
+    HostLoad,
+    choose_host,
+    choose_host_for_wake,
+    needs_host,
+    node_for_host,
+    wakes_dedicated,
+)
 
 
 @pytest.mark.parametrize(
@@ -35,6 +42,12 @@ def test_hosts_and_guests_spread():
     hosts = [HostLoad("a", "1", 5, 8), HostLoad("b", "2", 3, 8), HostLoad("c", "1", 1, 1)]
     assert (choose_host(hosts), choose_host(hosts, "1"), choose_host(hosts[2:])) == ("b", "a", "")
     assert (node_for_host(hosts, ["1", "2"], 2), node_for_host(hosts, ["1", "2"], 1)) == ("2", None)
+
+
+@pytest.mark.parametrize(("guests", "expected"), [(110, "old"), (111, "new")])
+def test_wake_prefers_the_last_node_unless_it_is_much_fuller(guests, expected):
+    hosts = [HostLoad("old", "1", guests, 800), HostLoad("new", "2", 10, 800)]
+    assert choose_host_for_wake(hosts, "1") == expected
 
 
 @pytest.mark.parametrize(("rate", "step", "expected"), [(50, 1, ["a"]), (5, 1, []), (50, 10, [])])
