@@ -36,6 +36,12 @@ _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
 _RELOCATION_SECONDS: Final = 30.0
 """Minimum time between two such moves of a host, because the next node may be no better."""
+_MAX_PATIENCE: Final = 8
+"""Largest factor by which recent replacements lengthen a host's deadlines."""
+_PROBATION_SECONDS: Final = 120.0
+"""Time after a replacement, multiplied by that factor, for which the longer deadlines apply."""
+_EAGER_CHECKS: Final = 3
+"""Checks that find a silent host running, after which it gets only one poll per check. Polls add to its load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +76,7 @@ class HostSupervisor:
         self._sync_due = asyncio.Event()
         self._cut_off_at: float | None = None
         self._relocate_after = 0.0
+        self._raised_patience, self._probation_until = 1, 0.0
         self._replacing = asyncio.Lock()
         context.hold(self._supervise())
         context.hold(self._synchronize())
@@ -81,6 +88,11 @@ class HostSupervisor:
         return HostLoad(
             self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
         )
+
+    @property
+    def _patience(self) -> int:
+        """The factor for the host's deadlines. An overloaded host looks hung, and replacing it adds to the load."""
+        return self._raised_patience if boottime() < self._probation_until else 1
 
     # Assignments
 
@@ -116,7 +128,7 @@ class HostSupervisor:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._context.databases.catalogue.confirm()
                 version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
-                host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
+                host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS * self._patience)
                 await host.assign(Assignments(version, guests, (), True, request))
             except Error:
                 self._sync_due.set()
@@ -142,6 +154,12 @@ class HostSupervisor:
             await self._cluster.kill(self.name)
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
+
+    async def _replace_suspect(self, *, elsewhere: bool) -> None:
+        """Replace a host that may only be slow, and give its successor twice as much time."""
+        await self.replace(elsewhere=elsewhere)
+        self._raised_patience = min(2 * self._patience, _MAX_PATIENCE)
+        self._probation_until = boottime() + _PROBATION_SECONDS * self._raised_patience
 
     async def _supervise(self) -> None:
         with contextlib.suppress(Error):  # `_next_report` tries again
@@ -170,16 +188,16 @@ class HostSupervisor:
 
         async def poll(seconds: float) -> None:
             with contextlib.suppress(Error):
-                report = await self._cluster.actor(Host, self.name, seconds=limits.STATUS_SECONDS).report(
-                    seconds
-                )
+                host = self._cluster.actor(Host, self.name, seconds=limits.STATUS_SECONDS * self._patience)
+                report = await host.report(seconds)
                 if not arrived.done():
                     arrived.set_result(report)
 
         seconds = REPORT_SECONDS if self._responds else 0.0
         probes, running, waiting_since = 0, 0, boottime()
         while True:
-            self._context.hold(poll(seconds))
+            if running < _EAGER_CHECKS or not probes % _PROBES_PER_CHECK:
+                self._context.hold(poll(seconds))
             await asyncio.wait([arrived], timeout=seconds + _PROBE_SECONDS)
             if arrived.done():
                 return arrived.result()
@@ -195,11 +213,14 @@ class HostSupervisor:
                     async with self._replacing:
                         await self._cluster.start_host(self.name, self.region, self.node)
                     running = 0
-                elif running >= _HUNG_CHECKS or boottime() - waiting_since > limits.START_SECONDS:
+                elif (
+                    running >= _HUNG_CHECKS * self._patience
+                    or boottime() - waiting_since > limits.START_SECONDS
+                ):
                     node_responds = await self._context.followers.node_answers(self.node)
                     if not arrived.done():
                         log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
-                        await self.replace(elsewhere=not node_responds)
+                        await self._replace_suspect(elsewhere=not node_responds)
                         running, waiting_since = 0, boottime()
 
     async def _check_followers(self, report: HostReport) -> None:
@@ -217,6 +238,6 @@ class HostSupervisor:
         elif self._cut_off_at is None:
             self._cut_off_at = now
         elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
-            self._relocate_after = now + _RELOCATION_SECONDS
+            self._relocate_after = now + _RELOCATION_SECONDS * self._patience
             log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
-            await self.replace(elsewhere=True)
+            await self._replace_suspect(elsewhere=True)

@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.host.host import Host
 from raylite.actors.registry import audit, balancer, hibernation, overview
 from raylite.actors.registry.followers import Enlistment
 from raylite.actors.registry.moves import Moves
@@ -356,3 +357,21 @@ def test_database_wakes_on_the_node_that_has_its_file():
         assert (await ask(driver, "wake", "c")).host == "host:enam:1"
 
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
+
+
+def test_slow_host_is_not_replaced_in_a_loop():
+    async def use(system, driver):
+        database, report, processes = await created(driver, "a"), Host.report, []
+
+        async def slow(self, seconds):
+            if self not in processes:
+                processes.append(self)
+            await asyncio.sleep(8)
+            return await report(self, 0.0)
+
+        Host.report = slow
+        await asyncio.sleep(40)
+        assert len(processes) == 2
+        await insert(database, 1)
+
+    used(use, config=SHARED)
