@@ -62,14 +62,17 @@ class Host(Service):
         """Start and stop guests. Return once the closed guests have released their directories."""
         await self.guests.assign(change)
 
-    async def report(self, seconds: float) -> HostReport:
-        """Return the host's report after `seconds`, or as soon as the host needs the registry."""
+    async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
+        """Return the host's report after `seconds`, or as soon as the host needs the registry.
+
+        `kept` names guests that the registry cannot close for now. They would hide the other idle guests.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._needs_registry.wait()
         self._needs_registry.clear()
         guests = self.guests
-        idle, busy = self._load.sample(guests.running())
+        idle, busy = self._load.sample(guests.running(), frozenset(kept))
         return HostReport(
             self._current_capacity(),
             guests.sync_request,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from operator import itemgetter
 from typing import Final
 
@@ -30,10 +30,14 @@ class Load:
         self._queries: dict[str, int] = {}
         self._busy: Ranking = ()
 
-    def sample(self, services: Iterable[Copy]) -> tuple[Ranking, Ranking]:
-        """Return `HostReport.idle` and `HostReport.busy`."""
+    def sample(self, services: Iterable[Copy], kept: Container[str]) -> tuple[Ranking, Ranking]:
+        """Return `HostReport.idle`, without the guests in `kept`, and `HostReport.busy`."""
         running = [*services]
-        idle = ((one.name, seconds) for one in running if (seconds := one.idleness.seconds) > 0)
+        idle = (
+            (one.name, seconds)
+            for one in running
+            if one.name not in kept and (seconds := one.idleness.seconds) > 0
+        )
         seconds_passed = boottime() - self._counted_at
         if seconds_passed >= _RATE_SECONDS:
             before, self._queries = self._queries, {one.name: one.served.work.queries for one in running}

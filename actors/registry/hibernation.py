@@ -30,6 +30,8 @@ _CLOSING_AT_ONCE: Final = 8
 """Guests of one host that upload and close at a time."""
 _RETRY_SECONDS: Final = 2.0
 """Time before a guest that could not be closed is tried again. Other guests get their turn meanwhile."""
+_REPLICATED_RETRY_SECONDS: Final = 30.0
+"""The longest such time for a database with replicas. Its primary can be idle for days while a replica is in use."""
 
 
 class Hibernation:
@@ -52,7 +54,7 @@ class Hibernation:
         self.seconds, self._hold, self._hibernated = seconds, hold, hibernated
         self._closing: dict[str, set[str]] = {}
         self._room: dict[str, asyncio.Semaphore] = {}
-        self._failed_at: dict[str, float] = {}
+        self._retry_at: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database that has been idle for `seconds`, and return whether it was."""
@@ -85,20 +87,24 @@ class Hibernation:
             await self._reconciler.reconcile(entry.name)
         return True
 
+    def kept(self, host: str) -> tuple[str, ...]:
+        """Return the guests of a host that recently could not be closed."""
+        now = boottime()
+        self._retry_at[host] = {actor: at for actor, at in self._retry_at.get(host, {}).items() if at > now}
+        return tuple(self._retry_at[host])
+
     def reported(self, host: str, report: HostReport) -> None:
         """Close the guests of a host whose time has come, and the longest idle ones if the host is nearly full."""
-        awake, closing, now = self._databases.awake, self._closing.setdefault(host, set()), boottime()
-        self._failed_at = {actor: at for actor, at in self._failed_at.items() if now - at < _RETRY_SECONDS}
+        awake, closing, kept = (
+            self._databases.awake,
+            self._closing.setdefault(host, set()),
+            {*self.kept(host)},
+        )
         leaving = sum(awake.host_of(actor) == host for actor in closing)
         excess = excess_guests(awake.load(host) - leaving, report.capacity)
         for actor, idle_seconds in report.idle:
             entry = self._databases.active(database_of(actor))
-            if (
-                entry is None
-                or entry.hosts.get(actor) != host
-                or actor in closing
-                or actor in self._failed_at
-            ):
+            if entry is None or entry.hosts.get(actor) != host or actor in closing or actor in kept:
                 continue
             is_primary = actor == primary_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
@@ -109,9 +115,11 @@ class Hibernation:
             if (is_due or is_evicted) and len(closing) < _CLOSING_PER_HOST:
                 excess -= 1
                 closing.add(actor)
-                self._hold(self._close(host, entry, actor, is_evicted=is_evicted))
+                self._hold(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
 
-    async def _close(self, host: str, entry: DatabaseEntry, actor: str, *, is_evicted: bool) -> None:
+    async def _close(
+        self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
+    ) -> None:
         is_closed = False
         async with self._room.setdefault(host, asyncio.Semaphore(_CLOSING_AT_ONCE)):
             with contextlib.suppress(Error):
@@ -123,7 +131,8 @@ class Hibernation:
                     is_closed = await self.hibernate_if_due(entry)
         self._closing[host].discard(actor)
         if not is_closed:
-            self._failed_at[actor] = boottime()
+            seconds = min(idle_seconds / 2, _REPLICATED_RETRY_SECONDS) if entry.route.replicas else 0.0
+            self._retry_at[host][actor] = boottime() + max(seconds, _RETRY_SECONDS)
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
         async with self._databases.unchanged(entry) as now:

@@ -46,7 +46,13 @@ _EAGER_CHECKS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class HostContext:
-    """What all host supervisors share. `reported` is called with each report, and `changed` when room may appear."""
+    """What all host supervisors share.
+
+    Attributes:
+        reported: Called with each report.
+        kept: Returns the guests of a host that cannot be closed for now.
+        changed: Called when room may have appeared.
+    """
 
     cluster: Cluster
     databases: Databases
@@ -55,6 +61,7 @@ class HostContext:
     followers: FollowerCalls
     hold: Hold
     reported: Callable[[HostSupervisor, HostReport], None]
+    kept: Callable[[str], tuple[str, ...]]
     changed: Callable[[], None]
 
 
@@ -142,9 +149,8 @@ class HostSupervisor:
     async def refresh(self) -> None:
         """Fetch a report now. Never raises."""
         with contextlib.suppress(Error):
-            self._take(
-                await self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS).report(0.0)
-            )
+            host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
+            self._take(await host.report(0.0, self._context.kept(self.name)))
 
     async def replace(self, *, elsewhere: bool = False) -> None:
         """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
@@ -189,7 +195,7 @@ class HostSupervisor:
         async def poll(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor(Host, self.name, seconds=limits.STATUS_SECONDS * self._patience)
-                report = await host.report(seconds)
+                report = await host.report(seconds, self._context.kept(self.name))
                 if not arrived.done():
                     arrived.set_result(report)
 

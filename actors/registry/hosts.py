@@ -39,7 +39,7 @@ _REMEMBERED_GUESTS: Final = 65_536
 
 
 class Hosts:
-    """The supervisors of all hosts. `reported` is called with each report of a host."""
+    """The supervisors of all hosts. See `HostContext` for `reported` and `kept`."""
 
     def __init__(
         self,
@@ -51,9 +51,10 @@ class Hosts:
         settings: Settings,
         hold: Hold,
         reported: Callable[[HostSupervisor, HostReport], None],
+        kept: Callable[[str], tuple[str, ...]],
     ) -> None:
         self._context = HostContext(
-            cluster, databases, versions, surveyor, followers, hold, reported, self.changed
+            cluster, databases, versions, surveyor, followers, hold, reported, kept, self.changed
         )
         self._awake, self._settings = databases.awake, settings
         self._supervisors: dict[str, HostSupervisor] = {}

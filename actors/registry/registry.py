@@ -110,7 +110,15 @@ class Registry(TokenMethods, PrimaryMethods):
         self._enlistment = enlistment = Enlistment(followers, surveyor, settings.regions)
         self._rebuilding = Rebuilding(catalogue, settings, self._id, rebuilt, followers.ask)
         self._hosts = hosts = Hosts(
-            cluster, databases, self._versions, surveyor, followers, settings, hold, self._reported
+            cluster,
+            databases,
+            self._versions,
+            surveyor,
+            followers,
+            settings,
+            hold,
+            self._reported,
+            self._kept,
         )
         self._reconciler = reconciler = Reconciler(
             databases,
@@ -241,6 +249,9 @@ class Registry(TokenMethods, PrimaryMethods):
     def _reported(self, host: HostSupervisor, report: HostReport) -> None:
         self._balancer.reported(host, report)
         self._hibernation.reported(host.name, report)
+
+    def _kept(self, host: str) -> tuple[str, ...]:
+        return self._hibernation.kept(host)
 
     async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
         await self._membership.repair(entry, gone)

@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.host import load
 from raylite.actors.host.host import Host
 from raylite.actors.registry import audit, balancer, hibernation, overview
 from raylite.actors.registry.followers import Enlistment
@@ -363,11 +364,11 @@ def test_slow_host_is_not_replaced_in_a_loop():
     async def use(system, driver):
         database, report, processes = await created(driver, "a"), Host.report, []
 
-        async def slow(self, seconds):
+        async def slow(self, seconds, kept):
             if self not in processes:
                 processes.append(self)
             await asyncio.sleep(8)
-            return await report(self, 0.0)
+            return await report(self, 0.0, kept)
 
         Host.report = slow
         await asyncio.sleep(40)
@@ -375,3 +376,17 @@ def test_slow_host_is_not_replaced_in_a_loop():
         await insert(database, 1)
 
     used(use, config=SHARED)
+
+
+def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
+    async def use(system, driver):
+        load.IDLE_GUESTS = 1
+        await created(driver, "read", "weur")
+        await until(lambda: "replica:read:weur" in guests(system))
+        idleness = guests(system)["replica:read:weur"].idleness
+        idleness.__class__ = type("Busy", (type(idleness),), {"seconds": 0.0, "__slots__": ()})
+        await created(driver, "idle")
+        await until(lambda: "primary:idle" not in guests(system), 20)
+        assert "primary:read" in guests(system)
+
+    used(use, config=SHARED, rest_seconds=5.0)
