@@ -67,6 +67,7 @@ class FollowerAudit:
 
     Attributes:
         behind: The ids of databases of which a follower still has entries that the others have trimmed.
+        is_complete: Set once `holder_sets` covers every database.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class FollowerAudit:
         self._this_pass: set[frozenset[str]] = set()
         self._last_pass: set[frozenset[str]] = set()
         self.behind: set[str] = set()
+        self.is_complete = asyncio.Event()
 
     @property
     def holder_sets(self) -> set[frozenset[str]]:
@@ -97,21 +99,47 @@ class FollowerAudit:
         if members is not None:
             self._this_pass.add(frozenset(followers_of(members)))
 
-    async def run(self, *, at_once: bool = False) -> None:
-        """Audit until cancelled. The first pass begins after a pause, unless `at_once` is set."""
+    async def run(self) -> None:
+        """Take a census, and then audit until cancelled."""
+        await self.census()
         while True:
-            await asyncio.sleep(
-                limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._after or at_once else 1)
-            )
+            await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._after else 1))
             with contextlib.suppress(Error):
                 while not await self.step():
                     pass
-                at_once = False
+
+    async def census(self) -> None:
+        """Check every database once, without pauses or repairs, and then set `is_complete`."""
+        after, silent = "", set[str]()
+
+        async def ask(follower: str, message: m.Check) -> object:
+            return None if follower in silent else await self._ask(follower, message)  # one timeout in all
+
+        while not self.is_complete.is_set():
+            try:
+                entries = await self._page(after, PAGE_DATABASES)
+            except Error:
+                await asyncio.sleep(limits.LOOK_SECONDS)
+                continue
+            found = await lacking(ask, entries)
+            silent.update(one for one, lost in found.items() if lost is None)
+            self._note_holders(entries, found)
+            if len(entries) < PAGE_DATABASES:
+                self.is_complete.set()
+            else:
+                after = entries[-1].name
+
+    def _note_holders(self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]) -> None:
+        for entry in entries:
+            if members := followers_of(entry.members):
+                held = (one for one in members if entry.database_id not in (found[one] or ()))
+                self._this_pass.add(frozenset(held))
 
     async def step(self) -> bool:
         """Check one page and repair its databases, the most damaged first. Return False if time ran out."""
         entries = await self._page(self._after, PAGE_DATABASES)
         found, now = await lacking(self._ask, entries), self._clock()
+        self._note_holders(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since
         self._silent_since = {one: since for one, since in silent.items() if one not in responding}
@@ -125,8 +153,6 @@ class FollowerAudit:
         for entry in entries:
             members = followers_of(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
-            if members:
-                self._this_pass.add(frozenset(members).difference(empty))
             replaceable = [one for one in members if one in gone and present - gone - set(members)]
             if entry.asleep and (empty or replaceable or entry.database_id in self.behind):
                 damaged.append((entry, [*replaceable, *empty]))

@@ -23,6 +23,8 @@ from raylite.policies.system import REGISTRY, Site
 
 CHECKED_DATABASES: Final = 100
 """Databases, besides the dedicated ones, whose followers an overview asks. For further ones it relies on the audit."""
+_CENSUS_SECONDS: Final = 2.0
+"""Time that an overview waits for a new registry to check all databases."""
 
 Dial = Callable[[str], Awaitable[Connection]]
 
@@ -42,7 +44,15 @@ class Overviews:
         self._audit, self._dial = audit, dial
         self._first: Sequence[DatabaseEntry] = ()
         self._total = 0
+        self._has_understated = False
         self._judged: tuple[object, tuple[int, bool]] = None, (0, False)
+
+    @property
+    def problem(self) -> str:
+        """Why an overview has reported that no node may be lost although it does not know, or ""."""
+        if self._has_understated and not self._audit.is_complete.is_set():
+            return "the registry is still checking the databases' followers, and assumes that no node may be lost"
+        return ""
 
     async def build(
         self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
@@ -59,6 +69,7 @@ class Overviews:
                     await catalogue.page("", CHECKED_DATABASES),
                     await catalogue.count(),
                 )
+        is_covered = self._total <= len(self._first) or await self._wait_for_census()
         dedicated = [awake.by_name[name] for name in sorted(awake.dedicated)]
         entries = [one for one in (*self._first, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.asleep}
@@ -77,6 +88,8 @@ class Overviews:
         if self._judged[0] != (held, present):
             self._judged = (held, present), await asyncio.to_thread(_judge, held, present)
         tolerated, is_crowded = self._judged[1]
+        if not is_covered:
+            tolerated, self._has_understated = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -93,6 +106,12 @@ class Overviews:
             *(actor for entry in dedicated for actor in entry.copies),
         )
         return Overview(actors, tolerated, max(0, self._total - len(awake.by_name)), is_crowded, awake.hosted)
+
+    async def _wait_for_census(self) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CENSUS_SECONDS):
+                await self._audit.is_complete.wait()
+        return self._audit.is_complete.is_set()
 
 
 def _judge(held: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[int, bool]:

@@ -27,7 +27,7 @@ from raylite.actors.registry.host_supervisor import HostSupervisor
 from raylite.actors.registry.hosts import Hosts
 from raylite.actors.registry.membership import Membership
 from raylite.actors.registry.moves import Moves
-from raylite.actors.registry.overview import CHECKED_DATABASES, Overviews
+from raylite.actors.registry.overview import Overviews
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
@@ -209,7 +209,6 @@ class Registry(TokenMethods, PrimaryMethods):
                 await self._catalogue.prepare()
                 await self._rebuilding.run()
                 await self._databases.load()
-                is_large = await self._catalogue.count() > CHECKED_DATABASES
                 break
             except NoQuorum:  # followers have gone since the takeover
                 await asyncio.sleep(limits.RETRY_SECONDS)
@@ -222,8 +221,6 @@ class Registry(TokenMethods, PrimaryMethods):
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._versions.epoch = self.primary.epoch
         await self._reconciler.adopt()
-        for entry in self._awake.by_name.values():
-            self._audit.note(entry.members)
         self._is_open, self._open_error = True, None
         self._decided.set()
         self._survey_due.set()
@@ -232,14 +229,14 @@ class Registry(TokenMethods, PrimaryMethods):
             self._balancer.run(),
             self._remove_deleted(),
             self._cold_removal.run(),
-            self._audit.run(at_once=is_large),
+            self._audit.run(),
         ):
             self.primary.hold(task)
 
     def _problems(self) -> tuple[str, ...]:
         error = self._open_error
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
-        own = (unopened, self._rebuilding.problem, self._cold_removal.problem)
+        own = (unopened, self._rebuilding.problem, self._cold_removal.problem, self._overviews.problem)
         return (*filter(None, own), *self._surveyor.problems, *self._reconciler.problems)
 
     def _in_doubt(self, name: str) -> None:

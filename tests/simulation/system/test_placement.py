@@ -328,6 +328,22 @@ def test_overview_of_a_large_system_relies_on_the_audit():
             await registry._audit.step()
         assert (await ask(driver, "overview")).tolerated_nodes == 1
 
+        census, may_count = audit.FollowerAudit.census, asyncio.Event()
+
+        async def delayed(self):
+            while not may_count.is_set():
+                await asyncio.sleep(0.1)
+            await census(self)
+
+        audit.FollowerAudit.census = delayed
+        system.kill(REGISTRY)
+        await until(lambda: system.service(REGISTRY) not in (None, registry))
+        await ask(driver, "ready")
+        assert (await ask(driver, "overview")).tolerated_nodes == 0
+        assert "still checking" in "".join((await ask(driver, "status")).problems)
+        may_count.set()
+        assert (await ask(driver, "overview")).tolerated_nodes == 1
+
     used(use)
 
 
