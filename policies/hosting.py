@@ -14,6 +14,8 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, replica_name
 
 HOST_PREFIX = "host:"
+VERSION_COUNTER_BITS = 32
+"""The low bits of a version, which count one registry's messages. The registry's epoch is above them."""
 
 GuestConfig = PrimaryConfig | ReplicaConfig
 
@@ -88,6 +90,11 @@ class GuestBookmarks(msgspec.Struct, frozen=True):
 
 class GuestMissing(msgspec.Struct, frozen=True):
     """A host's response to a call for a guest that it does not run."""
+
+
+def epoch_of(version: int) -> int:
+    """Return the epoch of the registry that drew a version."""
+    return version >> VERSION_COUNTER_BITS
 
 
 def host_name(region: str, number: int) -> str:

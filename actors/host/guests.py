@@ -19,7 +19,7 @@ from raylite.actors.service import Hosting
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import Assignments, GuestConfig, guest_name
+from raylite.policies.hosting import Assignments, GuestConfig, epoch_of, guest_name
 
 OPENING_ON_DEMAND: Final = 16
 """Guests that a restarted host opens at a time for waiting clients."""
@@ -130,8 +130,8 @@ class Guests:
     def _open(self, name: str, config: GuestConfig, change: Assignments) -> None:
         known, failures = self._assigned.get(name), 0
         if known is not None and known.config.database_id == config.database_id:
-            known.version = change.version
             if not self._needs_restart(known, change):
+                known.version = change.version
                 if known.state is GuestState.WAITING:
                     known.config = config
                 return
@@ -148,9 +148,15 @@ class Guests:
             self._start(guest)
 
     def _needs_restart(self, guest: Guest, change: Assignments) -> bool:
+        # A primary stops serving for its hibernation. Only a message about this very guest revokes that, or a new
+        # registry, because the one that began the hibernation can no longer commit it.
+        is_settled = (
+            guest.state is GuestState.RUNNING and guest.service is not None and guest.service.is_fenced
+        )
+        if is_settled and epoch_of(change.version) > epoch_of(guest.version):
+            return True
         if change.complete:  # only a list that was read after the guest ended says that it still belongs here
             return 0 < self._restartable.get(guest, 0) <= change.sync_request
-        # A primary stops serving for its hibernation. Only a message about this very guest revokes that.
         return guest in self._restartable or (guest.service is not None and guest.service.is_fenced)
 
     def _request_sync(self) -> int:

@@ -63,6 +63,8 @@ class Hibernation:
 
     async def hibernate(self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool) -> bool:
         """Hibernate a database if all its copies have been idle this long. See `Primary.settle`."""
+        if not self._reconciler.is_adopted(entry):
+            return False
         run = self._reconciler.primary_run(entry.name)
         replicas = (self._idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (

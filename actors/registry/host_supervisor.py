@@ -72,11 +72,12 @@ class HostSupervisor:
         node: The node on which the host runs or should start, or "".
         capacity: The capacity in the host's last report, or 0.
         is_retiring: Whether the host's process is about to be replaced, and takes no new guests.
+        is_adopted: Whether the host has applied a complete list from this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostContext) -> None:
         self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
-        self.capacity, self.is_retiring = 0, False
+        self.capacity, self.is_retiring, self.is_adopted = 0, False, False
         self._cluster, self._awake = context.cluster, context.databases.awake
         self._responds = self._is_synced = False
         self._sync_request = 0
@@ -141,7 +142,7 @@ class HostSupervisor:
                 self._sync_due.set()
                 await asyncio.sleep(_PROBE_SECONDS)
             else:
-                self._is_synced = not self._sync_due.is_set()
+                self._is_synced, self.is_adopted = not self._sync_due.is_set(), True
                 self._context.changed()
 
     # Supervision

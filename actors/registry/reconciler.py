@@ -97,6 +97,10 @@ class Reconciler:
         """Return an object that changes when the database's primary moves, or is stopped and started again."""
         return next((run for run in self._runs.get(name, ()) if run.actor == primary_name(name)), None)
 
+    def is_adopted(self, entry: DatabaseEntry) -> bool:
+        """Return False while this registry's first list may still restart the database's primary in its host."""
+        return not entry.host or self._hosts[entry.host].is_adopted
+
     def schedule(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
         if name not in self._scheduled:

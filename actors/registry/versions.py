@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from raylite.policies.hosting import VERSION_COUNTER_BITS
+
 
 class Versions:
     """Draws numbers that exceed all those of earlier registries. Set `epoch` before the first draw."""
@@ -13,4 +15,4 @@ class Versions:
         """Return the next version."""
         assert self.epoch, "the catalogue is open"
         self._counter += 1
-        return self.epoch << 32 | self._counter
+        return self.epoch << VERSION_COUNTER_BITS | self._counter

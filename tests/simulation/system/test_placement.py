@@ -406,3 +406,22 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
         assert "primary:read" in guests(system)
 
     used(use, config=SHARED, rest_seconds=5.0)
+
+
+def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
+    async def use(system, driver):
+        database, settle, settled = await created(driver, "a"), hibernation.settle, []
+
+        async def die(*arguments, **keywords):
+            hibernation.settle = settle
+            settled.append(await settle(*arguments, **keywords))
+            system.kill(REGISTRY)
+            await asyncio.sleep(1)
+
+        hibernation.settle = die
+        await until(lambda: settled)
+        assert settled[0] is not None
+        async with asyncio.timeout(limits.SETTLED_SECONDS / 2):
+            await insert(database, 1)
+
+    used(use, config=SHARED, rest_seconds=5.0)
