@@ -72,6 +72,8 @@ class HeldLog:
     def forget(self, segment: int) -> None:
         """Drop the committed pieces before this segment from the index. They stay on disk."""
         index = self.index
+        if not index.locations or index.locations[0].segment >= segment:
+            return
         count = bisect_left(index.locations, segment, key=lambda location: location.segment)
         count = index.whole(count)
         while count and index.place(count).sequence > self.confirmed.sequence:

@@ -114,7 +114,44 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
         return cls(first, (*(keep(state, first) for state in states), *deleted))
 
 
-def write(files: Files, directory: Path, checkpoint: Checkpoint) -> None:
+class Assembled(msgspec.Struct, frozen=True, array_like=True):
+    """A `Checkpoint` whose entries are already encoded. Both are stored as the same bytes."""
+
+    first: int
+    databases: list[msgspec.Raw]
+
+
+class Entries:
+    """The encoded entries of the next checkpoint. Only the entries of changed logs are encoded again."""
+
+    def __init__(self) -> None:
+        self._encoded: dict[str, msgspec.Raw] = {}
+        self._changed: dict[str, State] = {}
+
+    def changed(self, state: State) -> None:
+        """Note that a record was written for this log."""
+        self._changed[state.database] = state
+
+    def deleted(self, database: str) -> None:
+        """Replace a database's entry with a tombstone."""
+        self._changed.pop(database, None)
+        self._encode(keep_deleted(database))
+
+    def assemble(self, first: int) -> Assembled:
+        """Return the checkpoint whose oldest segment is `first`, which must never decrease."""
+        changed, self._changed = self._changed, {}
+        for state in changed.values():
+            kept = keep(state, first)
+            self._encode(kept)
+            if kept.awaited is not Awaited.NOTHING:  # the awaited record may be gone by the next checkpoint
+                self.changed(state)
+        return Assembled(first, [*self._encoded.values()])
+
+    def _encode(self, kept: Kept) -> None:
+        self._encoded[kept.database] = msgspec.Raw(msgspec.msgpack.encode(kept))
+
+
+def write(files: Files, directory: Path, checkpoint: Checkpoint | Assembled) -> None:
     """Replaces the checkpoint, durably, in one step; raises `StorageFull` with nothing changed."""
     data = encoded(checkpoint)
     with full_as_error(directory):
@@ -158,7 +195,7 @@ def read(files: Files, directory: Path) -> Checkpoint | None:
         files.close(descriptor)
 
 
-def encoded(checkpoint: Checkpoint) -> bytes:
+def encoded(checkpoint: Checkpoint | Assembled) -> bytes:
     """The bytes of a checkpoint."""
     payload = msgspec.msgpack.encode(checkpoint)
     return _HEAD.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload

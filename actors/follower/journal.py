@@ -20,7 +20,7 @@ from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
-from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept
+from raylite.actors.follower.checkpoint import Assembled, Awaited, Checkpoint, Kept
 from raylite.actors.follower.ownership import Owner, claim
 from raylite.actors.follower.records import (
     PLACE_BYTES,
@@ -249,7 +249,7 @@ class Journal:
         state.held.index.cut(end)
         return state.held
 
-    def discard(self, checkpoint: Checkpoint) -> None:
+    def discard(self, checkpoint: Checkpoint | Assembled) -> None:
         """Removes the segments before the checkpoint's first; what is left of them is in it. Cheap if there are none.
 
         Raises `StorageFull` with nothing changed: the checkpoint needs room, too.

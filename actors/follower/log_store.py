@@ -22,8 +22,9 @@ from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreDropped, StoreGaveUp, StorePiece
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, first_needed, keep, keep_deleted
+from raylite.actors.follower.checkpoint import Entries
 from raylite.actors.follower.journal import SMALL_BYTES, Journal
+from raylite.actors.follower.pins import Pins
 from raylite.actors.follower.records import HEAD_BYTES, PLACE_BYTES, Record, StoreJoined
 from raylite.actors.machine import boottime, token_hex, wall_us
 from raylite.actors.service import Hold
@@ -51,9 +52,8 @@ class StoredLogs:
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
-    Most logs are empty and have no leader, so periodic work uses subsets of `_logs`: `_filled` has every log with
-    pieces, `_led` every log that expects heartbeats, and `_damaged` the logs that were given up. `_kept` has
-    the checkpoint entries of the logs that have not changed since the previous checkpoint.
+    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_entries` and these subsets: `_indexed`
+    has every log with pieces in memory, `_led` every log that expects heartbeats, and `_damaged` those given up.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
@@ -88,12 +88,17 @@ class StoredLogs:
             for database, found in journal.recovered.items()
             if (found.incarnation or found.gave_up) and not found.dropped
         }
-        self._deleted = {one: keep_deleted(one) for one, found in journal.recovered.items() if found.dropped}
+        self._deleted = {one: None for one, found in journal.recovered.items() if found.dropped}
         journal.recovered.clear()
-        self._filled = {name: log for name, log in self._logs.items() if log.held.oldest is not None}
+        self._indexed = {name: log for name, log in self._logs.items() if log.index.locations}
         self._damaged = {name: log for name, log in self._logs.items() if log.gave_up}
         self._led: dict[str, core.FollowerLog] = {}
-        self._kept: dict[str, Kept] = {}
+        self._pins, self._entries = Pins(), Entries()
+        for log in self._logs.values():
+            self._changed(log)
+        for database in self._deleted:
+            self._entries.deleted(database)
+        self._entries.assemble(journal.oldest)  # later, encoding all entries would delay requests
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
         self._replies: list[tuple[Later[Payload], Payload]] = []
@@ -128,14 +133,11 @@ class StoredLogs:
 
         Discarded logs come first, then the others from oldest to newest.
         """
-        older = [
-            (segment, database)
-            for database, log in (self._filled | self._damaged).items()
-            if (segment := 0 if log.gave_up else log.held.oldest) is not None
-            and log.unled_seconds(now) >= seconds
-            and database not in self.conflicts
+        return [
+            database
+            for database in chain(sorted(self._damaged), self._pins.before(self.journal.newest))
+            if self.is_unled(database, now, seconds) and database not in self.conflicts
         ]
-        return [database for segment, database in sorted(older) if segment < self.journal.newest]
 
     def leave(self, database: str, history: History | None = None) -> None:
         """Lets go of a log that counts no more: this follower has just joined, as another incarnation.
@@ -226,8 +228,9 @@ class StoredLogs:
         self._wrote = False
         if self.journal.newest > self._reached:
             self._reached = self.journal.newest
-            for log in self._filled.values():
+            for log in self._indexed.values():
                 log.held.forget(self._reached - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+            self._indexed = {name: log for name, log in self._indexed.items() if log.index.locations}
         if self.journal.has_room or now >= self._prepare_at:
             self.journal.prepare()
             self._prepare_at = now + limits.JOURNAL_ROOM_SECONDS
@@ -238,21 +241,18 @@ class StoredLogs:
 
     def _discard(self) -> None:
         """Delete the segments that no log needs."""
-        self._filled = {name: log for name, log in self._filled.items() if log.held.oldest is not None}
-        first = first_needed(self._filled.values(), self.journal.newest)
+        first = self._pins.first_needed(self.journal.newest)
         if first > self.journal.oldest:
             if self.journal.unsynced:
                 self.journal.sync()  # it must not say more than the segments that are left
             try:
-                self.journal.discard(self._checkpoint(first))
+                self.journal.discard(self._entries.assemble(first))
             except StorageFull:
                 self._trimmed = True  # it is tried again with what is held then
 
-    def _checkpoint(self, first: int) -> Checkpoint:
-        entries = [self._kept.get(name) or keep(log, first) for name, log in self._logs.items()]
-        # An entry that awaits a record depends on `first`, which only increases.
-        self._kept = {one.database: one for one in entries if one.awaited is Awaited.NOTHING}
-        return Checkpoint(first, (*entries, *self._deleted.values()))
+    def _changed(self, log: core.FollowerLog) -> None:
+        self._pins.move(log.database, log.held.oldest)
+        self._entries.changed(log)
 
     def close(self) -> None:
         """Stores and answers what waits, and closes the journal."""
@@ -269,6 +269,7 @@ class StoredLogs:
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
         )
+        self._changed(self._logs[database])
         self._trimmed = True
         return m.Joined(database, incarnation)
 
@@ -277,7 +278,6 @@ class StoredLogs:
         records = [Record(log.database, one) for one in effects if not isinstance(one, _ANSWERS)]
         if records:
             self._wrote = True
-            self._kept.pop(log.database, None)
             try:
                 locations = self.journal.write(records)
             except StorageFull as error:
@@ -288,12 +288,14 @@ class StoredLogs:
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StorePiece):
                     log.held.index.locations.append(location)
-                    self._filled[log.database] = log
+                    self._indexed[log.database] = log
                 elif isinstance(record.change, StoreBase):
                     log.held.begins_in, self._trimmed = location.segment, True
                 elif isinstance(record.change, StoreDropped | StoreGaveUp):
                     self._trimmed = True
                     self._let_go(log)
+            if not log.dropped:
+                self._changed(log)
         for effect in effects:  # after a write that failed nothing is answered
             if isinstance(effect, core.Reply):
                 self._answer(cast("Later[Payload]", effect.to), effect.message)
@@ -311,10 +313,12 @@ class StoredLogs:
             del self._logs[log.database]
             self.conflicts.pop(log.database, None)
             self._waiting.discard(log.database)
-            self._deleted[log.database] = keep_deleted(log.database)
+            self._deleted[log.database] = None
+            self._entries.deleted(log.database)
 
     def _unlist(self, database: str) -> None:
-        for subset in (self._filled, self._led, self._damaged, self._kept):
+        self._pins.move(database, None)
+        for subset in (self._indexed, self._led, self._damaged):
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:

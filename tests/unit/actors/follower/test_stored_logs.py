@@ -6,6 +6,7 @@ A disk that fails ends the process, for only its next start knows what it holds;
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 import pytest
@@ -16,6 +17,8 @@ from tests.unit.log_model import DIRECTORY, begin, entries, entry, opened, piece
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreBase
 from raylite.actors.core.log_index import Base, Location
+from raylite.actors.follower import checkpoint
+from raylite.actors.follower.checkpoint import Checkpoint, keep_deleted
 from raylite.actors.follower.log_store import StoredLogs
 from raylite.actors.follower.records import Record, StoreJoined
 from raylite.actors.follower.segment import path_of
@@ -370,3 +373,76 @@ async def _fill(life: Life) -> None:
         end = one.piece.place
     await life.ask(m.Append("a", INCARNATION, 1, 1, "directory", end, [], end, end))
     await life.ask(m.Trim("a", INCARNATION, end))
+
+
+async def _written(life: Life, database: str) -> m.Trim:
+    """Create a log with one committed entry, and return the request that trims it."""
+    joined = await life.ask(m.Join(database))
+    assert isinstance(joined, m.Joined)
+    incarnation, one = joined.incarnation, piece_of(entries(database, 1)[0])
+    await life.ask(m.Found(database, incarnation, Members((Member("follower:1", incarnation),))))
+    place = one.piece.place
+    await life.ask(m.Append(database, incarnation, 1, 1, "", origin(database), [one.encoded], place, place))
+    return m.Trim(database, incarnation, place)
+
+
+def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
+    disk = Disk()
+
+    async def compact(life: Life, now: float) -> None:
+        await _fill(life)
+        life.logs.tick(now)
+        assert life.journal.oldest == life.journal.newest
+        whole = Checkpoint.of(
+            life.logs._logs.values(), life.journal.oldest, map(keep_deleted, life.logs._deleted)
+        )
+        found = checkpoint.read(disk, DIRECTORY)
+        assert found is not None
+        assert (found.first, set(found.databases)) == (whole.first, set(whole.databases))
+
+    async def body(life: Life) -> None:
+        trims = {name: await _written(life, name) for name in "bcde"}
+        for trim in trims.values():
+            await life.ask(trim)
+        await compact(life, 10.0)
+        await life.ask(m.Promise("b", trims["b"].incarnation, 1, 7, ""))
+        await life.ask(m.Drop("c"))
+        life.logs.leave("d")
+        await compact(life, 20.0)
+        life.logs.close()
+        life = Life(disk)
+        await compact(life, 30.0)
+        await _written(life, "f")
+        await life.ask(m.Drop("f"))
+        await compact(life, 40.0)
+
+    assert not play(disk, body).crashes
+
+
+def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def body(life: Life) -> None:
+        idle, pinning = await _written(life, "idle"), await _written(life, "pinning")
+        await life.ask(idle)
+        await _fill(life)
+        life.logs.tick(10.0)
+        assert life.journal.oldest < life.journal.newest
+        assert life.logs.unled(math.inf, 1.0) == ["pinning"]
+        await life.ask(pinning)
+        life.logs.tick(20.0)
+        assert life.journal.oldest == life.journal.newest
+        pinning = await _written(life, "late")
+        await _fill(life)
+        life.logs.tick(30.0)
+        with monkeypatch.context() as patch:
+            for name in ("idle", "late"):
+                patch.delattr(life.logs._logs[name], "held")  # any visit raises
+            await life.ask(m.Join("new"))
+            life.logs.tick(40.0)
+        monkeypatch.delattr(life.logs._logs["idle"], "held")
+        await life.ask(pinning)
+        life.logs.tick(50.0)
+        assert life.journal.oldest == life.journal.newest
+
+    assert not play(Disk(), body).crashes
