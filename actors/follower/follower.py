@@ -88,26 +88,25 @@ class Follower(Service):
         match payload:
             case m.Drop():
                 return self._without_copies(payload.database, self._logs.receive(payload))
-            case m.Trim():
+            case m.Trim() if boottime() >= self._look_at:
                 return self._trim(self._logs, payload)
             case _:
                 return self._logs.receive(payload)
 
     async def _trim(self, logs: StoredLogs, payload: m.Trim) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
-        if boottime() >= self._look_at:
-            # One check at a time, because it may hang. The others wait: a hibernating primary sends its trim once.
-            try:
-                async with asyncio.timeout(limits.LOG_READ_SECONDS):
-                    await self._looking.acquire()
-            except TimeoutError:
-                reason = "the follower is still checking its access to cold storage"
-                raise Unreachable(self.name, reason) from None
-            try:
-                if boottime() >= self._look_at:
-                    await self._look(payload.database)
-            finally:
-                self._looking.release()
+        # One check at a time, because it may hang. The others wait: a hibernating primary sends its trim once.
+        try:
+            async with asyncio.timeout(limits.LOG_READ_SECONDS):
+                await self._looking.acquire()
+        except TimeoutError:
+            reason = "the follower is still checking its access to cold storage"
+            raise Unreachable(self.name, reason) from None
+        try:
+            if boottime() >= self._look_at:
+                await self._look(payload.database)
+        finally:
+            self._looking.release()
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         return await _answered(logs.receive(payload))
