@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import shutil
+from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Self
@@ -337,20 +338,32 @@ class Leftovers:
 
     def __init__(self, databases: Path) -> None:
         self._databases = databases
-        self._since: dict[Path, float] = {}
+        self._since: dict[str, float] = {}
 
     def remove(self, now: float, seconds: float) -> None:
         """Removes those that have been the same for so long, and that no process has. Blocks."""
-        newest: list[Path] = []
-        with contextlib.suppress(FileNotFoundError):  # another follower of this node removes them, too
-            for copy in self._databases.glob("*/*"):
-                newest.append(max(copy.glob(f"{_FOLDER}*"), default=copy / _FOLDER))
-        self._since = {one: self._since.get(one, now) for one in newest}
+        self._since = {one: self._since.get(one, now) for one in self._newest_generations()}
         for generation in [one for one, since in self._since.items() if now - since >= seconds]:
             self._since[generation] = now  # one that is in use is the same for long
+            copy = (self._databases / generation).parent
             with contextlib.suppress(Error, OSError):
-                _remove_copy(generation.parent)
-                generation.parent.parent.rmdir()
+                _remove_copy(copy)
+                copy.parent.rmdir()
+
+    def _newest_generations(self) -> Iterator[str]:
+        """Yield a relative path for each copy. With 50,000 databases, `Path` objects cost too much time and memory."""
+        for database in _list(str(self._databases)):
+            for copy in _list(f"{self._databases}/{database}"):
+                names = _list(f"{self._databases}/{database}/{copy}")
+                newest = max((one for one in names if one.startswith(_FOLDER)), default=_FOLDER)
+                yield f"{database}/{copy}/{newest}"
+
+
+def _list(folder: str) -> list[str]:
+    try:
+        return os.listdir(folder)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # other followers remove copies too
+        return []
 
 
 def _remove_empty(folder: Path) -> None:
