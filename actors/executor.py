@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import queue
 import threading
 from collections.abc import Callable
@@ -26,15 +27,21 @@ class DaemonExecutor(Executor):
 
     def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_SECONDS) -> None:
         self._max_workers, self._name, self._idle_seconds = max_workers, name, idle_seconds
+        self._is_shut_down = False
+        self._reset()
+
+    def _reset(self) -> None:
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._workers: list[threading.Thread] = []
         self._unfinished: set[Future[Any]] = set()
-        self._is_shut_down = False
+        self._pid = os.getpid()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call. Raise `RuntimeError` after `shutdown`."""
         future: Future[T] = Future()
+        if self._pid != os.getpid():  # a forked child has none of the threads
+            self._reset()
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")

@@ -30,6 +30,8 @@ T = TypeVar("T")
 TEMPORARY: Final = "tmp"
 _MAX_DURABLE_FOLDERS: Final = 4096
 """Folders that are remembered as synced. Forgetting one costs another sync."""
+_MARKER_BYTES: Final = 4096
+"""More than the size of any marker."""
 
 
 class FolderSyncs:
@@ -65,7 +67,7 @@ class FolderStore(ObjectStore):
         self._syncs = syncs or FolderSyncs()
         self._lock = threading.Lock()
         self._durable: set[Path] = set()
-        self._marker = b""
+        self._marker, self._marker_path = b"", str(path / marker.NAME)
         self._run(self._clean)
 
     def put(self, name: str, data: bytes) -> None:
@@ -87,7 +89,7 @@ class FolderStore(ObjectStore):
 
     def _look_for_marker(self) -> None:
         try:
-            found = (self._path / marker.NAME).read_bytes()
+            found = _read_marker(self._marker_path)
         except (FileNotFoundError, NotADirectoryError):
             found = b""
         if self._marker not in (b"", found):
@@ -137,6 +139,15 @@ class FolderStore(ObjectStore):
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_mtime < wall() - COLD_LEFTOVER_SECONDS:
                     path.unlink()
+
+
+def _read_marker(path: str) -> bytes:
+    """Read the marker in three system calls. This happens before and after every request."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(descriptor, _MARKER_BYTES)
+    finally:
+        os.close(descriptor)
 
 
 def _sync(path: Path, flags: int) -> None:

@@ -23,6 +23,7 @@ from obstore.exceptions import (
 from obstore.store import from_url
 
 from raylite.actors.cold.store import Object, Store
+from raylite.actors.executor import DaemonExecutor
 from raylite.actors.machine import describe_cause, token_hex
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
@@ -56,6 +57,8 @@ _EXISTS: Final = "412 Precondition Failed"
 _CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
 _FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _REFUSED: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
+_REQUESTS: Final = DaemonExecutor(1024, "cold-storage")
+"""The threads that send requests. The callers' own pools keep their number far below this limit."""
 
 
 class ObjectStore:
@@ -233,7 +236,7 @@ def _plain_http() -> bool:
 
 
 class Calls:
-    """Runs each call on a thread of its own, which is left behind if it does not come back.
+    """Runs each call on a pooled thread, which is left behind if it does not come back.
 
     A bounded number of threads may be left behind; beyond it no call is made before one of them ends.
     """
@@ -250,7 +253,7 @@ class Calls:
                 raise Unreachable(
                     self._what, f"{self._hanging} earlier requests timed out and have still not returned"
                 )
-        running = Running(call, self._ended)
+        running = Running(call, self._ended, _REQUESTS.submit)
         if not running.done.wait(seconds) and self._left(running):
             raise Unreachable(self._what, f"no response within {seconds:g} s")
         return running.result()
@@ -275,17 +278,27 @@ def _done(running: Running[T]) -> None:
     running.done.set()
 
 
-class Running(Generic[T]):
-    """A call under way on a thread of its own. ended: sets `done`, when it has ended."""
+def _start_thread(work: Callable[[], None]) -> None:
+    machine.here.thread(
+        work, "cold-storage"
+    )  # a daemon, so that a hanging store does not keep the process alive
 
-    def __init__(self, call: Callable[[], T], ended: Callable[[Running[T]], None] = _done) -> None:
+
+class Running(Generic[T]):
+    """A call in another thread. `ended` sets `done` once the call has ended, and `start` supplies the thread."""
+
+    def __init__(
+        self,
+        call: Callable[[], T],
+        ended: Callable[[Running[T]], None] = _done,
+        start: Callable[[Callable[[], None]], object] = _start_thread,
+    ) -> None:
         self.done = machine.here.event()
         self.late = False
         self._call, self._ended = call, ended
         self._found: list[T] = []
         self._error: BaseException | None = None
-        # A daemon, so that a hanging store does not keep the process from ending.
-        machine.here.thread(self._run, "cold-storage")
+        start(self._run)
 
     def wait(self) -> T:
         """What comes back, however long that takes."""

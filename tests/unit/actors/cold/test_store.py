@@ -324,3 +324,15 @@ def test_a_call_gives_back_what_came_of_it() -> None:
     assert calls.run(lambda: 7, 30) == 7
     with pytest.raises(ValueError, match="nothing"):
         calls.run(lambda: int("nothing"), 30)
+
+
+def test_calls_reuse_their_threads() -> None:
+    calls, seen = Calls("cold storage"), set[threading.Thread]()
+
+    def is_reused() -> bool:
+        thread = calls.run(threading.current_thread, 30)
+        found = thread in seen
+        seen.add(thread)
+        return found
+
+    assert any(is_reused() for _ in range(2000))
