@@ -1,15 +1,20 @@
-"""Decides when an idle primary can hibernate."""
+"""Decides when an idle primary can hibernate, and prepares it for that."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.primary.writer import Writer
 from raylite.actors.registry_client import Registrar
+from raylite.actors.service import Service
 from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Unreachable
 
 
@@ -38,3 +43,39 @@ async def is_settled(leader: Leader, archiving: Archiving | None) -> bool:
         except (TimeoutError, Unreachable):
             return False
     return not leader.confirmation.unconfirmed and leader.confirmed == place
+
+
+async def checkpoint(writer: Writer, file: PrimaryFile, confirmed: Bookmark) -> None:
+    """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
+    if file.wal_bytes:
+        with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
+            async with asyncio.timeout(limits.SETTLE_SECONDS):
+                await writer.maintain(partial(file.checkpoint, confirmed))
+
+
+class RestartTimer:
+    """Restarts a primary that has stopped serving for a hibernation or deletion, if the registry does not end it."""
+
+    def __init__(self, primary: Service) -> None:
+        self._primary = primary
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def start(self) -> None:
+        """Start the timer, or start it again for a repeated request. Do nothing after `close`."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._is_closed:
+            error = Unreachable(
+                self._primary.name,
+                "the primary is restarting, because the database's hibernation or deletion "
+                f"did not finish within {limits.SETTLED_SECONDS:g} s",
+            )
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(limits.SETTLED_SECONDS, self._primary.around.crash, error)
+
+    def close(self) -> None:
+        """Cancel the timer permanently."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()

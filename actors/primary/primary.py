@@ -2,40 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 
 import msgspec
 
-from raylite.actors import machine, threads
 from raylite.actors.core import messages as m
-from raylite.actors.core import primary as core
 from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.on_demand import GUEST_BOUNDS
-from raylite.actors.core.sending import DEFAULT_BOUNDS
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
+from raylite.actors.primary.control import ControlMethods
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.hand_over import HandOver
-from raylite.actors.primary.hibernation import ask_for_rest, is_settled
+from raylite.actors.primary.hibernation import RestartTimer, ask_for_rest, checkpoint, is_settled
 from raylite.actors.primary.imports import PrimaryTransfers
 from raylite.actors.primary.members import Finding
 from raylite.actors.primary.opening import Opening
-from raylite.actors.primary.past import PastMethods, PrimaryPast
+from raylite.actors.primary.past import PrimaryPast
 from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.replay import advance_by, bring_up
-from raylite.actors.primary.resolution import Resolution
+from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.writer import Writer
 from raylite.actors.registry_client import Registrar
-from raylite.actors.service import Hosting, Service, Surroundings
+from raylite.actors.service import Hosting, Surroundings
 from raylite.actors.shutdown import Shutdown
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
@@ -46,21 +42,19 @@ from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
-    Corrupt,
     Error,
     NoQuorum,
     NotPrimary,
-    StorageFull,
     Unreachable,
 )
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, CopyCheck, Verified
+from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
 from raylite.policies.transfer import TransferRequest
 
 
-class Primary(PastMethods, Service):
+class Primary(ControlMethods):
     """One database's primary, from its start until it is fenced or stopped: one reign."""
 
     def __init__(
@@ -81,8 +75,7 @@ class Primary(PastMethods, Service):
         self._duties: Duties | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
-        self._awaited_end: asyncio.TimerHandle | None = None
-        self._shutdown, self._is_ended = Shutdown(), False
+        self._restart, self._shutdown = RestartTimer(self), Shutdown()
         self._generation: Generation | None = None
         self._opening = Opening(config.database, config.database_id, self._epoch)
         self.past = PrimaryPast(
@@ -161,11 +154,6 @@ class Primary(PastMethods, Service):
         if self._dispatcher is not None:
             self._dispatcher.transactions.cancel(number)
 
-    async def verified(self, found: Verified) -> None:
-        """See `PastMethods.verified`."""
-        if self._duties is not None:
-            await self._duties.verified(found)
-
     async def status(self) -> ActorStatus:
         """How this primary is."""
         full = self._dispatcher.checkpointer.full if self._dispatcher else self._opening.problem
@@ -201,54 +189,6 @@ class Primary(PastMethods, Service):
             return self.served.fail(self._opening.problem)
         return await self._opening.ask(query, boottime() - began, caller)
 
-    async def replace_follower(self, follower: str, other: str = "") -> str:
-        """See `Replacing.replace`."""
-        await self._opening.wait()
-        if self._duties is None:
-            raise NotPrimary(self.config.database, 0)
-        return await self._duties.replacing.replace(follower, other)
-
-    async def current_members(self) -> tuple[str, ...]:
-        """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
-        leader = self._leader()
-        if self.relay is None or leader is None or not await self.relay.has_lease() or leader.changes_members:
-            return ()
-        return tuple(one.follower for one in leader.members.current)
-
-    async def flush(self) -> None:
-        """Return once cold storage holds every confirmed entry, or at once if cold storage is off.
-
-        Raises `NotPrimary` if this primary does not open, and `Unreachable` if the upload fails or times out.
-        """
-        if not self.settings.cold:
-            return
-        await self._opening.wait()
-        leader = self._leader()
-        if leader is None or self.archiving is None:
-            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
-        await self.archiving.flush(leader.confirmed)
-
-    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
-        """Accept the loss of confirmed entries that this primary's log lacks. See `Resolution`."""
-        if self.relay is None:
-            raise NotPrimary(self.config.database, 0)
-        resolution = Resolution(self, self.relay)
-        done = resolution.unblock()
-        if done:
-            await self._opening.wait()
-        return [*done, *await resolution.release_followers(others)]
-
-    async def resolve_cold_storage(self, take: bool) -> list[str]:
-        """Report an archive that ends in another history, or take it over. See `Resolution`."""
-        if not self.settings.cold:
-            return []
-        if self.relay is None or self.archiving is None:
-            raise NotPrimary(self.config.database, self._epoch())
-        resolution = Resolution(self, self.relay)
-        if not take:
-            return await resolution.check_cold_storage(self.archiving)
-        return await resolution.take_cold_storage(self.archiving, self.past.take)
-
     async def _locate(self, place: Bookmark) -> m.Pieces | m.Missing | None:
         """Answer a starting replica: None if the log has this entry, else what the followers hold instead."""
         if self.relay is None or not await self.relay.has_lease():
@@ -270,25 +210,10 @@ class Primary(PastMethods, Service):
             return
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
-        reign = core.PrimaryCore(
-            config.database_id,
-            config.database,
-            config.members,
-            self._directory.id,
-            jitter=machine.here.random(),
-            bounds=GUEST_BOUNDS if self.hosting else DEFAULT_BOUNDS,
-            lease_seconds=self.settings.config.lease_seconds,
-            on_demand=self.hosting is not None,
-        )
-        if self.hosting is not None:
-            with contextlib.suppress(
-                Corrupt, OSError
-            ):  # without the hint the takeover has one more round trip
-                record = self._directory.read_record()
-                if record is not None and record.database_id == config.database_id:
-                    reign.takeover.start_above((record.goal or record.certain).epoch)
-        self.relay = Relay(self, self, reign)
-        self.hold(Finding(reign.takeover, self.registrar(), self.ask_once).run())
+        lease_seconds, hosted = self.settings.config.lease_seconds, self.hosting is not None
+        core = create_core(config, self._directory, lease_seconds, hosted=hosted)
+        self.relay = Relay(self, self, core)
+        self.hold(Finding(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: Adopted) -> None:
         """A quorum promised: the reign's first entry goes behind what was adopted."""
@@ -309,36 +234,12 @@ class Primary(PastMethods, Service):
         assert self._directory is not None, "the directory is claimed first"
         assert self.relay is not None, "the relay asks for the replay"
         assert self._writer is not None, "the first entry is made first"
-        generation: Generation | None = None
-        while self._file is None or generation is None:
-            generation = None
-            try:
-                advance = advance_by(self.settings, self.config.database_id, place)
-                generation = await bring_up(
-                    partial(self.relay.read, confirmed=True),
-                    advance,
-                    self._directory,
-                    self.config.database_id,
-                    place,
-                )
-                open_file = partial(
-                    PrimaryFile,
-                    generation,
-                    self._writer,
-                    self._hand_over.put,
-                    self.settings.config,
-                    hosted=self.hosting is not None,
-                )
-                self._file = await threads.join(self._workers.run(open_file), discard=PrimaryFile.close)
-            except (StorageFull, Unreachable) as error:
-                self._opening.failed(error)
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
-            except Error as error:  # of cold storage, which refuses us, is another system's or damaged
-                if isinstance(error, Corrupt) and generation is not None:
-                    generation.forget()  # it is this copy that is damaged
-                reason = f"the database cannot be opened: {as_problem(error)}"
-                self._opening.failed(Unreachable(self.name, reason))
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+        database_id, read = self.config.database_id, partial(self.relay.read, confirmed=True)
+        advance = advance_by(self.settings, database_id, place)
+        replay = partial(bring_up, read, advance, self._directory, database_id, place)
+        generation, self._file = await open_file(
+            self.name, replay, partial(self._create_file, self._writer), self._workers, self._opening.failed
+        )
         if self.is_fenced:
             return
         self._generation = generation
@@ -372,6 +273,10 @@ class Primary(PastMethods, Service):
             self.hold(self.archiving.run(self.past.take))
             self._duties.begin_drills(self.past.verify, self._directory.path)
         await self.on_open()
+
+    def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
+        hosted = self.hosting is not None
+        return PrimaryFile(generation, writer, self._hand_over.put, self.settings.config, hosted=hosted)
 
     def _damaged(self, generation: Generation, error: Exception) -> None:
         """Ends this process: the next one builds the copy anew. Damage that comes back at once is in the log itself."""
@@ -411,22 +316,16 @@ class Primary(PastMethods, Service):
             return None
         if trims and self.relay is not None:
             await self.relay.reconnect()
-        await self._checkpoint(leader)
+        if self._dispatcher is not None and self._file is not None:
+            await checkpoint(self._dispatcher.writer, self._file, leader.confirmed)
         if not await is_settled(leader, self.archiving) or self.idleness.seconds < idle_seconds:
             return None
         if trims and self.relay is not None and self.archiving is not None:
             self.relay.trim(leader.confirmed)
         self.fence()
-        self._await_end()
+        self._restart.start()
         await self._shutdown.run(self._close)
         return leader.members
-
-    async def _checkpoint(self, leader: Leader) -> None:
-        """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
-        if self._dispatcher is not None and self._file is not None and self._file.wal_bytes:
-            with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
-                async with asyncio.timeout(limits.SETTLE_SECONDS):
-                    await self._dispatcher.writer.maintain(partial(self._file.checkpoint, leader.confirmed))
 
     async def _last_upload(self, leader: Leader) -> Members:
         """Answers nobody any more; returns once cold storage has all that was acknowledged, raises `Unreachable`."""
@@ -434,23 +333,10 @@ class Primary(PastMethods, Service):
         self._accepts_queries = False
         if self._dispatcher is not None:
             self._dispatcher.stop()
-        self._await_end()
+        self._restart.start()
         if self.archiving is not None:
             await self.archiving.flush(leader.confirmed)
         return leader.members
-
-    def _await_end(self) -> None:
-        """Whoever has this primary give everything up ends it soon, or else it starts anew."""
-        unended = Unreachable(
-            self.name,
-            "the primary is restarting, because the database's hibernation or deletion "
-            f"did not finish within {limits.SETTLED_SECONDS:g} s",
-        )
-        if self._awaited_end is not None:  # whoever asked before asks again
-            self._awaited_end.cancel()
-        if not self._is_ended:
-            loop = asyncio.get_running_loop()
-            self._awaited_end = loop.call_later(limits.SETTLED_SECONDS, self.around.crash, unended)
 
     def propose(self, members: Members) -> None:
         """Makes a members entry in the log's order, on the thread that makes all others."""
@@ -507,9 +393,7 @@ class Primary(PastMethods, Service):
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
-        self._is_ended = True
-        if self._awaited_end is not None:
-            self._awaited_end.cancel()
+        self._restart.close()
         self.fence()
         await self._shutdown.run(self._close)
 
@@ -534,9 +418,3 @@ class Primary(PastMethods, Service):
         if made:
             self.relay.committed(made)
         self._hand_over.regulate(self.relay.core.leader)
-
-    def _epoch(self) -> int:
-        return self.relay.core.epoch if self.relay else 0
-
-    def _leader(self) -> Leader | None:
-        return self.relay.core.leader if self.relay else None

@@ -127,7 +127,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
         database = await prepared(driver, "shop")
         databases, call = system.actors[REGISTRY].service._databases, partial(driver.around.call, REGISTRY)
         settled = asyncio.Event()
-        system.actors[primary_name("shop")].service._await_end = settled.set
+        system.actors[primary_name("shop")].service._restart.start = settled.set
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()

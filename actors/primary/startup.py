@@ -1,0 +1,74 @@
+"""The steps of a primary's start: preparing its takeover, and opening its file at the first committed entry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raylite.actors import machine, threads
+from raylite.actors.cold.access import as_problem
+from raylite.actors.core.on_demand import GUEST_BOUNDS
+from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.sending import DEFAULT_BOUNDS
+from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.sqlite.workers import Workers
+from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.generation import Generation
+from raylite.policies import limits
+from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
+from raylite.policies.system import PrimaryConfig
+
+
+def create_core(
+    config: PrimaryConfig, directory: Directory, lease_seconds: float, *, hosted: bool
+) -> PrimaryCore:
+    """Return a primary's state machine. A guest's takeover starts above the epoch of its local copy."""
+    core = PrimaryCore(
+        config.database_id,
+        config.database,
+        config.members,
+        directory.id,
+        jitter=machine.here.random(),
+        bounds=GUEST_BOUNDS if hosted else DEFAULT_BOUNDS,
+        lease_seconds=lease_seconds,
+        on_demand=hosted,
+    )
+    if hosted:
+        with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
+            record = directory.read_record()
+            if record is not None and record.database_id == config.database_id:
+                core.takeover.start_above((record.goal or record.certain).epoch)
+    return core
+
+
+async def open_file(
+    actor: str,
+    replay: Callable[[], Awaitable[Generation]],
+    connect: Callable[[Generation], PrimaryFile],
+    workers: Workers,
+    failed: Callable[[StorageFull | Unreachable], None],
+) -> tuple[Generation, PrimaryFile]:
+    """Bring the file up to date and open it, retrying until that succeeds.
+
+    Args:
+        actor: The primary's name, for errors.
+        replay: Returns a generation whose file holds the committed log.
+        connect: Opens that file. It runs on the database's thread.
+        workers: The database's threads.
+        failed: Receives the reason of each failed attempt.
+    """
+    while True:
+        generation: Generation | None = None
+        try:
+            generation = await replay()
+            opening = workers.run(partial(connect, generation))
+            return generation, await threads.join(opening, discard=PrimaryFile.close)
+        except (StorageFull, Unreachable) as error:
+            failed(error)
+        except Error as error:  # cold storage denies access, belongs to another system or is corrupt
+            if isinstance(error, Corrupt) and generation is not None:
+                generation.forget()  # the replay succeeded, so the local copy is corrupt
+            failed(Unreachable(actor, f"the database cannot be opened: {as_problem(error)}"))
+        await asyncio.sleep(limits.FULL_RETRY_SECONDS)
