@@ -314,6 +314,8 @@ class Primary(ControlMethods):
             )
         if leader is None or self.idleness.seconds < idle_seconds:
             return None
+        if self.settings.cold and self.archiving is None:  # not open yet, so it cannot upload the last writes
+            return None
         if trims and self.relay is not None:
             await self.relay.reconnect()
         if self._dispatcher is not None and self._file is not None:
