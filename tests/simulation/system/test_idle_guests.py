@@ -17,6 +17,7 @@ from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
 from raylite.actors.follower.log_store import StoredLogs
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
+from raylite.actors.primary import primary as primary_module
 from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits
@@ -321,3 +322,71 @@ def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
         assert world.system.loop.time() - began < 1.5
 
     hosted(use)
+
+
+@pytest.mark.parametrize("losing", [1, 5])
+def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
+    """Some followers lose their appends for a moment. No later query or connection wakes the primary."""
+
+    async def use(world: World) -> None:
+        await world.rest(3.0)
+        receive, loop, primary = StoredLogs.receive, world.system.loop, world.primary("shop")
+        deaf = [world.system.actors[follower_name(one)].service._logs for one in range(losing)]
+        before, lost_until = primary.position, loop.time() + 0.2
+
+        def lose(logs: StoredLogs, payload: Any) -> Any:
+            if payload.database == primary.config.database_id and logs in deaf and loop.time() < lost_until:
+                raise Unreachable("the follower", "the message is lost")
+            return receive(logs, payload)
+
+        StoredLogs.receive = lose
+        await world.rows("shop", "INSERT INTO t VALUES (1)")
+        await world.rest(3.0)
+        assert primary.position != before
+        assert all(world.log(one, "shop").confirmed == primary.position for one in range(5))
+        assert primary.relay.is_idle
+
+    hosted(use)
+
+
+def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
+    async def use(world: World) -> None:
+        followers.CHECK_SECONDS = 4.0
+        endpoint, hosts = Around.endpoint, [HOST]
+
+        async def locate(around: Around, actor: str) -> Any:
+            if actor != "primary:shop":
+                return await endpoint(around, actor)
+            return await around.call_process(hosts[-1], "call_guest", actor, "endpoint")
+
+        Around.endpoint = locate
+        config = ReplicaConfig(world.configs["shop"].database_id, "shop", "weur", "replica-weur")
+        system, node = world.system, world.system.nodes["node-1"]
+        system.begin("own", lambda _, around: Replica(config, system.settings_on(node), around), node)
+        await world.rest(3.0)
+        replica = system.actors["own"].service
+        assert replica.position == world.primary("shop").position
+        await world.open("shop", OTHER)
+        hosts.append(OTHER)
+        written = await world.rows("shop", "INSERT INTO t VALUES (1)", OTHER)
+        await until(lambda: str(replica.position) == written.bookmark)
+        assert world.primary("shop") is None
+
+    hosted(use)
+
+
+def test_guest_that_has_not_opened_does_not_hibernate() -> None:
+    """Its predecessor's last writes are only on the followers."""
+
+    async def use(world: World) -> None:
+        async def replay(*_: object) -> Any:
+            raise Unreachable("the log", "it cannot be read")
+
+        await world.close("shop")
+        primary_module.bring_up = replay
+        await world.open("shop")
+        await world.rest(1.0)
+        database_id = world.configs["shop"].database_id
+        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 0.25, True) is None
+
+    hosted(use, cold=True)
