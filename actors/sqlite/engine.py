@@ -612,10 +612,13 @@ class Engine:
             return type(error) is type(caught) and str(error) == str(caught)
         return False
 
-    def _with_kept(self, error: Error) -> Error:
-        """Return the error, wrapped in `PartlyApplied` if part of the query was committed."""
+    def _with_kept(self, error: Error) -> Error | None:
+        """Return the error, wrapped in `PartlyApplied` if part of the query was committed, or None if a batch was."""
         done = self._trace.done
         if self._trace.mode in (Mode.BATCH, Mode.MANY):
+            if self._commits.settle():  # the error came after the commit
+                mark_changed(done)
+                return None
             done.clear()
             return error
         if self._commits.settle():

@@ -429,6 +429,9 @@ class Tracer:
     def _on_progress(self) -> bool:
         """SQLite's progress handler. Returning True interrupts the statement."""
         now = boottime()
+        # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
+        if self._commits.ended < self._commits.begun and not self._authorizer.vacuum:
+            return False
         if self.deadline.should_stop(now):
             return True
         if now > self._patient_until and self._current is not None and not self.wrote:
