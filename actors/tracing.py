@@ -27,7 +27,7 @@ def begin(query: Query, database: str) -> tuple[Query, Span]:
     from opentelemetry import trace  # noqa: PLC0415 - only where somebody traces
     from opentelemetry.propagate import inject  # noqa: PLC0415 - only where somebody traces
 
-    sql = query.statements[0].sql
+    sql = query.statements[0].sql if query.statements else ""
     span = _tracer().start_span(
         f"{sql.split(maxsplit=1)[0].upper()} {database}" if sql.strip() else database,
         kind=trace.SpanKind.CLIENT,

@@ -109,7 +109,8 @@ class Transactions:
             self._abort(transaction, "the primary stopped")
 
     def _begin(self, name: str, request: WriteRequest, caller: Connection | None) -> Transaction:
-        sql = f"(idle in a transaction that began with) {request.query.statements[0].sql}"
+        statements = request.query.statements
+        sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(request.query, statements=(Statement(sql),))
         transaction = self._open[name] = Transaction(name, caller, first, request)
         self._idleness.add(1)

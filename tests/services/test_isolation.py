@@ -26,7 +26,7 @@ from raylite.actors.sqlite.shared import SharedSqlite
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded
+from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -321,5 +321,18 @@ def test_drain_lets_a_transaction_finish_and_rejects_new_queries(
             assert await draining
             with pytest.raises(NotPrimary):
                 await host.run(shop, "SELECT 1")
+
+    asyncio.run(main())
+
+
+def test_query_without_statements_does_not_crash_the_primary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with tenants(tmp_path, monkeypatch) as host:
+            empty = Query(host.system.database_id, Mode.RUN, (), "", 60.0, transaction=b"t" * 16)
+            with pytest.raises(StatementError, match="has 0 instead of one"):
+                await host.system.ask(host.shop.name, empty)
+            await host.run(host.shop, "INSERT INTO t VALUES (1)")
 
     asyncio.run(main())
