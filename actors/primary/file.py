@@ -22,6 +22,8 @@ from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, i
 from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.load import Load, LoadingEngine
+from raylite.actors.sqlite.memory import HostMemory
+from raylite.actors.sqlite.metered import execute_metered
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import (
@@ -62,6 +64,9 @@ class PrimaryFile:
 
     Invariant: the database file holds only confirmed pages, so nothing is checkpointed while an entry in the WAL
     waits for its quorum.
+
+    Attributes:
+        memory: The budgets of the host, if the database runs in one.
     """
 
     def __init__(
@@ -79,6 +84,7 @@ class PrimaryFile:
         self._keys = generation.keys
         self._asked: Sequence[Query] = ()
         self._snapshots = Snapshots()
+        self.memory: HostMemory | None = None
         path = generation.database
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
@@ -100,7 +106,10 @@ class PrimaryFile:
         if known is not None:
             return known
         self._asked = (query,)
-        execution = self.engine.execute(query, seconds, refusal)
+        if self.memory is None:
+            execution = self.engine.execute(query, seconds, refusal)
+        else:
+            execution = execute_metered(self.engine, self.memory, query, seconds, refusal)
         if query.repeated and is_settled(execution) and self._writer.tail == before:
             # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
             self._hand_on([self._writer.empty(self._notes([execution]))])
@@ -130,7 +139,7 @@ class PrimaryFile:
         before, known = self._writer.tail, list(map(self._known, queries))
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
         try:
-            with self.engine.metered():
+            with self._metered():
                 executions = self.engine.execute_together(self._asked, seconds) if self._asked else []
         finally:
             self._asked = ()
@@ -141,7 +150,7 @@ class PrimaryFile:
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
         """Applies a whole file in one transaction, as `run`."""
         before = self._writer.tail
-        with self.engine.metered():
+        with self._metered():
             return self._ran(self.engine.load(load, seconds, refusal), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
@@ -222,6 +231,9 @@ class PrimaryFile:
         pages, self._pages = self._pages, -1
         if pages >= 0:
             os.close(pages)
+
+    def _metered(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext() if self.memory is None else self.engine.metered(self.memory)
 
     def _known(self, query: Query) -> Ran | None:
         """What this query came to if it was run before, `KeyForgotten` where nobody can tell; None if it is to run."""

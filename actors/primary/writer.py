@@ -124,7 +124,7 @@ class Writer:
         self._is_scheduling = False
         self._is_hosted = workers.shared is not None
         if workers.shared is not None:
-            file.engine.memory = workers.shared.memory
+            file.memory = workers.shared.memory
             workers.on_idle(self._release_memory)
             workers.note_activity()
 

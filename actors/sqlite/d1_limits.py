@@ -18,16 +18,20 @@ _NO_CHANGE: Final = nullcontext()
 
 
 class D1Limits:
-    """Switches one connection between raylite's rules and D1's."""
+    """Switches one connection between raylite's rules and D1's.
+
+    Attributes:
+        last: The dialect of the previous query.
+    """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
         self._connection, self._authorizer, self._internal = connection, authorizer, internal
         self._usual = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
-        self._last = Dialect.RAYLITE
+        self.last = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context in which the rules of `dialect` apply."""
-        before, self._last = self._last, dialect
+        before, self.last = self.last, dialect
         return _NO_CHANGE if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 
     @contextmanager

@@ -16,6 +16,7 @@ from raylite.actors.sqlite.isolated import IsolatedReader
 from raylite.actors.sqlite.isolated_protocol import File
 from raylite.actors.sqlite.job import Job, wait_until
 from raylite.actors.sqlite.memory import HostMemory
+from raylite.actors.sqlite.metered import execute_metered
 from raylite.actors.sqlite.request import SEE_QUERIES, Request, RequestQueue, Transition
 from raylite.actors.sqlite.watchdog import check_overrun
 from raylite.actors.sqlite.workers import Workers
@@ -79,9 +80,10 @@ class _Connection:
                 self.engine = self._memory.open(self._open_engine) if self._memory else self._open_engine()
             except Corrupt as error:
                 return Execution([], False, error)
-            self.engine.memory = self._memory
         self.engine.set_counters(counters)
-        return self.engine.execute(query, seconds, patience=budget)
+        if self._memory is None:
+            return self.engine.execute(query, seconds, patience=budget)
+        return execute_metered(self.engine, self._memory, query, seconds, patience=budget)
 
     def interrupt(self) -> None:
         if self.engine is not None:

@@ -1,0 +1,38 @@
+"""Run a query within a host's memory budgets, and run it again if a neighbour took the memory."""
+
+from __future__ import annotations
+
+import math
+
+from raylite.actors.machine import boottime
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.errors import is_out_of_memory
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.memory import ATTEMPTS, HostMemory
+from raylite.policies.errors import Error
+from raylite.policies.query import Query
+
+
+def execute_metered(
+    engine: Engine,
+    memory: HostMemory,
+    query: Query,
+    seconds: float,
+    refusal: Error | None = None,
+    patience: float = math.inf,
+) -> Execution:
+    """Run a query as `Engine.execute` does. A query that began a commit never runs again."""
+    ends_at, attempts = boottime() + seconds, 0
+    while True:
+        commits, attempts = engine.commits.begun, attempts + 1
+        with engine.metered(memory) as meter:
+            execution = engine.execute(query, ends_at - boottime(), refusal, patience)
+        if not is_out_of_memory(execution.error) or attempts == ATTEMPTS:
+            return execution
+        has_lost_transaction = query.step > 0 and not engine.is_open
+        if has_lost_transaction or engine.commits.begun != commits:
+            return execution
+        if not memory.should_retry(meter, ends_at - boottime()):
+            return execution
+        if query.transaction and not query.step:
+            engine.roll_back()  # the first query begins the transaction again
