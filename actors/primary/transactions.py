@@ -46,7 +46,7 @@ class Transactions:
         if query.mode is Mode.COMMIT:
             if not is_idle or query.step < last_step:
                 return
-        else:  # only a COMMIT is ever retried, so no other step needs its key recorded
+        elif query.key or query.repeated:  # the step number alone keeps other steps from running twice
             request.query = msgspec.structs.replace(query, key=b"", repeated=False)
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
@@ -63,7 +63,6 @@ class Transactions:
             raise TransactionLost(
                 self._name, "the primary received a query of this transaction twice or out of order"
             )
-        self._cancel_timer(transaction)
         transaction.state, transaction.request = TransactionState.BUSY, request
         request.transaction = transaction
 
@@ -75,11 +74,10 @@ class Transactions:
             reason = f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
             self._close(transaction, reason)
             return
-        left, idle = transaction.ends_at - boottime(), self._config.transaction_idle_seconds
         transaction.state = TransactionState.IDLE
-        transaction.timer = asyncio.get_running_loop().call_later(
-            max(0.0, min(left, idle)), self._time_out, transaction, left >= idle
-        )
+        transaction.idle_until = min(transaction.ends_at, boottime() + self._config.transaction_idle_seconds)
+        if transaction.timer is None:
+            self._set_timer(transaction)
 
     def lost(self, query: Query) -> TransactionLost:
         """Return the error for a query whose transaction is not open."""
@@ -119,9 +117,21 @@ class Transactions:
             caller.on_closed(lambda _: self._disconnected(caller))
         return transaction
 
-    def _time_out(self, transaction: Transaction, was_idle: bool) -> None:
+    def _set_timer(self, transaction: Transaction) -> None:
+        seconds = max(0.0, transaction.idle_until - boottime())
+        transaction.timer = asyncio.get_running_loop().call_later(
+            seconds, self._time_out, transaction, transaction.idle_until
+        )
+
+    def _time_out(self, transaction: Transaction, due: float) -> None:
+        transaction.timer = None
+        if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
+            return
+        if transaction.idle_until > due:
+            self._set_timer(transaction)
+            return
         reason = f"the transaction reached the time limit of {self._config.transaction_seconds:g} s"
-        if was_idle:
+        if due < transaction.ends_at:
             reason = f"the transaction was idle for {self._config.transaction_idle_seconds:g} s"
         self._abort(transaction, reason)
 
@@ -137,13 +147,9 @@ class Transactions:
             self._close(transaction, reason)
 
     def _close(self, transaction: Transaction, reason: str) -> None:
-        self._cancel_timer(transaction)
+        if transaction.timer is not None:
+            transaction.timer.cancel()
         transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason
         del self._open[transaction.name]
         self._ended.put(transaction.name, transaction.reason)
         self._idleness.add(-1)
-
-    def _cancel_timer(self, transaction: Transaction) -> None:
-        if transaction.timer is not None:
-            transaction.timer.cancel()
-            transaction.timer = None

@@ -37,6 +37,8 @@ class Transaction:
         first: The first query, as `raylite queries` shows it.
         request: The newest request.
         ends_at: When the transaction times out. The clock starts when the transaction gets the writer.
+        idle_until: When the transaction times out unless its next query has arrived.
+        timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
         is_small: Whether the transaction has run only a few point statements, so that its commit is short too.
         reason: Why the transaction ended or must end, or "".
     """
@@ -44,7 +46,7 @@ class Transaction:
     def __init__(self, name: str, caller: Connection | None, first: Query, request: WriteRequest) -> None:
         self.name, self.caller, self.first, self.request = name, caller, first, request
         self.state = TransactionState.BUSY
-        self.ends_at = math.inf
+        self.ends_at = self.idle_until = math.inf
         self.timer: asyncio.TimerHandle | None = None
         self.reason = ""
         self.is_small = True

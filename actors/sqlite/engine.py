@@ -238,7 +238,7 @@ class Engine(EngineBase):
     def roll_back(self) -> None:
         """Roll back the interactive transaction, if one is open."""
         if self.is_open:
-            self.is_open = False
+            self.is_open = self._points.is_schema_checked = False
             if self._connection.in_transaction:
                 self._internal.repeatable("ROLLBACK")
             self._trace.last_row_id = self._row_id
@@ -275,6 +275,7 @@ class Engine(EngineBase):
 
     def _run_one(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
+        self._points.is_schema_checked = False  # a schema change is never a cached statement
         self._trace.text(sql)
         compiled = keeps_compiled(sql)
         if self._reader and not compiled:  # a PRAGMA, maybe
@@ -305,6 +306,7 @@ class Engine(EngineBase):
         enforce_foreign_keys(self._connection, is_on(value))
 
     def _run_script(self, sql: str) -> None:
+        self._points.is_schema_checked = False
         self._trace.text(sql)
         self._trace.take(self._cursor.execute(sql, can_cache=False))
         if self._trace.running:
@@ -363,6 +365,7 @@ class Engine(EngineBase):
 
     def _clean_up(self) -> None:
         """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
+        self._points.is_schema_checked = False
         for cursor in (self._cursor, self._plain):
             cursor.close(True)
         self._cursor, self._plain = self._new_cursor(), self._connection.cursor()

@@ -115,6 +115,7 @@ class LoadingEngine(Engine):
         self._commit_told()
 
     def _commit_told(self) -> None:
+        self._points.is_schema_checked = False
         self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
         self._commits.settle()
 

@@ -32,12 +32,17 @@ class _Plan(enum.Enum):
 
 
 class PointStatements:
-    """The point statements of one connection. Only the thread that is using the connection may call these methods."""
+    """The point statements of one connection. Only the thread that is using the connection may call these methods.
+
+    Attributes:
+        is_schema_checked: The engine clears this whenever it runs something that can change the schema.
+    """
 
     def __init__(self, internal: InternalSql) -> None:
         self._internal = internal
         self._plans: SqlCache[_Plan] = SqlCache(limits.REMEMBERED_TEXTS)
         self._schema_version = -1
+        self.is_schema_checked = False
 
     def contains(self, statement: Statement) -> bool:
         """Return whether the statement is known to be a point statement under the current schema."""
@@ -64,7 +69,10 @@ class PointStatements:
             self._plans.put(sql, _Plan.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _Plan.POINT)
 
     def _forget_old_schema(self) -> bool:
+        if self.is_schema_checked:
+            return False
         version = self._internal.number(SCHEMA_VERSION)
+        self.is_schema_checked = True
         if version == self._schema_version:
             return False
         self._plans, self._schema_version = SqlCache(limits.REMEMBERED_TEXTS), version

@@ -126,6 +126,7 @@ class TransactionAsker:
         self._name, self._steps = machine.here.token(_NAME_BYTES), 0
         self._lock, self._callers = asyncio.Lock(), 0
         self._lost: Error | None = None
+        self._interrupted = TransactionLost(self._router.name, "the client interrupted a running statement")
         self.is_over = self._commits = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
@@ -222,8 +223,7 @@ class TransactionAsker:
             )
         if self._lost is not None:
             raise self._lost.with_traceback(None)
-        # This error stands unless a response arrives.
-        self._lost = TransactionLost(self._router.name, "the client interrupted a running statement")
+        self._lost = self._interrupted  # it stands unless a response arrives
         self._commits = mode is Mode.COMMIT
         reply, request = None, None
         try:

@@ -4,6 +4,7 @@ The primary recognizes a repeated write by its key, so a write whose response wa
 consists of many transactions and has no key. If its response is lost, the caller gets `OutcomeUnknown`.
 
 The statements of an interactive transaction also take this path, because they run on the writer's connection.
+Only the COMMIT has a key. The primary recognizes any other repeated statement by its step number.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class WriteRequest(Request):
         key, since = query.key, query.since
         if key:
             self._state = RetryState.IN_DOUBT
-        elif query.mode is not Mode.SCRIPT:
+        elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
             key, since = machine.here.token(KEY_BYTES), max(destination.newest, query.bookmark)
         number = query.number or next(query_numbers)
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
@@ -129,7 +130,7 @@ class WriteRequest(Request):
         if isinstance(error, OutcomeUnknown):
             self._state = self._state.after(RetryEvent.LOST)
             self._doubt_reason = error.reason if error.database == self._destination.name else error.summary
-            retry = bool(self._query.key)
+            retry = bool(self._query.key or self._query.transaction)
             if not retry and isinstance(error, NoReply):
                 raise self._unknown(error.summary) from error
         elif isinstance(error, FINAL_ERRORS):

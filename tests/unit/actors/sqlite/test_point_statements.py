@@ -65,6 +65,25 @@ def test_schema_change_ends_the_verdict(engine, change):
     assert not engine.is_point_query(run(engine, sql, 1))
 
 
+def test_schema_change_in_a_script_ends_the_verdict(engine):
+    query = run(engine, "DELETE FROM t WHERE name = ?", 1)
+    engine.execute(Query("", Mode.SCRIPT, (Statement("DROP INDEX names"),), "", 5.0), 5.0)
+    assert not engine.is_point_query(query)
+
+
+def test_rolled_back_index_ends_the_verdict(engine):
+    sql = "DELETE FROM t WHERE n = ?"
+    for step, text in enumerate(["CREATE UNIQUE INDEX numbers ON t (n)", sql, sql]):
+        query = Query(
+            "", Mode.RUN, (Statement(text, (1,) if step else ()),), "", 5.0, transaction=b"t", step=step
+        )
+        assert engine.execute(query, 5.0).error is None
+        engine.learn_plan(query)
+    assert engine.is_point_query(query)
+    engine.roll_back()
+    assert not engine.is_point_query(query)
+
+
 def test_large_parameter_needs_a_thread(engine):
     sql = "INSERT INTO t (n) VALUES (?)"
     run(engine, sql, 1)
