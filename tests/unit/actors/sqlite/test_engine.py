@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import apsw
@@ -12,7 +11,6 @@ import pytest
 from raylite.actors.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.load import LoadingEngine, opened
@@ -28,7 +26,7 @@ from raylite.policies.errors import (
     StatementError,
     Unreachable,
 )
-from raylite.policies.query import Dialect, Mode, Query, Rows, Statement, Value
+from raylite.policies.query import Mode, Query, Rows, Statement, Value
 
 
 class Database:
@@ -571,12 +569,12 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
     """What is late for long is taken for a statement that nothing ends, and ends the process."""
     late = list[float]()
 
-    @contextmanager
-    def enforce(_self: D1Limits, _dialect: Dialect) -> Generator[None]:
-        late.append(boottime() - database.writer.ends_at)
-        yield
+    def run(engine: Engine, asked: Query) -> None:
+        late.append(boottime() - engine.ends_at)
+        original(engine, asked)
 
-    monkeypatch.setattr(D1Limits, "enforce", enforce)
+    original = Engine._run
+    monkeypatch.setattr(Engine, "_run", run)
     found = database.writer.execute(query(Mode.RUN, Statement("SELECT 1")), -1000.0)
     assert isinstance(found.error, LimitExceeded)
     assert late[0] < 100
