@@ -118,6 +118,10 @@ class HostMemory:
         self._wait_for_relief(seconds)
         return True
 
+    def is_held_by_others(self, meter: Meter) -> bool:
+        """Return whether the heap is still under pressure after a failed query has freed its own memory."""
+        return meter.has_company and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
+
     def open(self, connect: Callable[[], T]) -> T:
         """Open a connection, and try again if a query has taken the memory for that."""
         for _ in range(ATTEMPTS - 1):

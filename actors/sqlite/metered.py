@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from raylite.actors.machine import boottime
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import is_out_of_memory
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.memory import ATTEMPTS, HostMemory
-from raylite.policies.errors import Error
+from raylite.policies.errors import Error, TransactionLost
 from raylite.policies.query import Query
+
+_NEIGHBOUR_TOOK_MEMORY: Final = "other queries in the database's host had used up SQLite's memory"
 
 
 def execute_metered(
@@ -27,12 +30,13 @@ def execute_metered(
         commits, attempts = engine.commits.begun, attempts + 1
         with engine.metered(memory) as meter:
             execution = engine.execute(query, ends_at - boottime(), refusal, patience)
-        if not is_out_of_memory(execution.error) or attempts == ATTEMPTS:
+        if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
             return execution
-        has_lost_transaction = query.step > 0 and not engine.is_open
-        if has_lost_transaction or engine.commits.begun != commits:
+        if query.step > 0 and not engine.is_open:  # SQLite has rolled back the transaction
+            if memory.is_held_by_others(meter):
+                return Execution([], False, TransactionLost(query.database, _NEIGHBOUR_TOOK_MEMORY))
             return execution
-        if not memory.should_retry(meter, ends_at - boottime()):
+        if attempts == ATTEMPTS or not memory.should_retry(meter, ends_at - boottime()):
             return execution
         if query.transaction and not query.step:
             engine.roll_back()  # the first query begins the transaction again

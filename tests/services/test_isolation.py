@@ -26,7 +26,7 @@ from raylite.actors.sqlite.shared import SharedSqlite
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError
+from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError, TransactionLost
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -206,6 +206,30 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
             assert retries
             assert (await host.run(host.blog, "SELECT count(*) FROM t")).results[0].rows == [(2,)]
             await cancel(host.shop, 34_003, long)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("pressure_bytes", "expected"), [(0, TransactionLost), (1 << 40, LimitExceeded)])
+def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pressure_bytes: int, expected: type[Exception]
+) -> None:
+    monkeypatch.setattr(memory.HostMemory, "check", lambda _: None)
+
+    async def main() -> None:
+        async with tenants(tmp_path, monkeypatch) as host:
+            number = 34_004 + pressure_bytes  # a cancelled number stays cancelled in this process
+            long = host.start(host.shop, ENDLESS, number=number)
+            await until(lambda: host.sqlite.memory._meters)
+            await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
+            host.sqlite.memory._pressure_bytes = pressure_bytes
+            apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
+            with pytest.raises(expected, match="memory"):
+                await host.run(
+                    host.blog, "SELECT length(randomblob(9000000)) FROM t", transaction=b"t", step=1
+                )
+            assert (await host.run(host.blog, "SELECT count(*) FROM t")).results[0].rows == [(1,)]
+            await cancel(host.shop, number, long)
 
     asyncio.run(main())
 
