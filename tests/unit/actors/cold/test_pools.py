@@ -24,6 +24,12 @@ def test_idle_thread_exits_and_is_replaced_on_demand():
     assert pool.submit(int, "1").result(30) == 1
 
 
+def test_forked_child_does_not_count_on_the_threads_of_its_parent():
+    pool = DaemonExecutor(1, "test")
+    pool._pid, pool._workers = 0, [threading.Thread()]  # a child inherits the list, but no running thread
+    assert pool.submit(int, "1").result(30) == 1
+
+
 def test_hanging_lane_occupies_one_thread():
     pool, release = DaemonExecutor(2, "test"), threading.Event()
     hanging = Lane(pool)
