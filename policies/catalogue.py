@@ -1,4 +1,4 @@
-"""What the registry knows of each database, and what routers are told of it."""
+"""The catalogue's entries, and the routes that clients get from them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TRANSITIONS: Final = {
 
 
 class Fork(msgspec.Struct, frozen=True):
-    """What a fork began as. parent: that database's name then; bookmark: its entry, as text; time_us: in that entry."""
+    """The origin of a fork: the parent's name at that time, and the bookmark and time of the parent's entry."""
 
     parent: str
     bookmark: str
@@ -129,7 +129,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def route(self) -> RouteEntry:
-        """How to reach it while it is awake."""
+        """The route to the database while it is awake."""
 
         def placed(actor: str, region: str) -> Placement:
             return Placement(actor, region, self.hosts.get(actor, ""))
@@ -148,11 +148,14 @@ class DatabasePage(msgspec.Struct, frozen=True):
 
 
 class RoutingTable(msgspec.Struct, frozen=True):
-    """Routes by name; a higher version replaces a lower one of the same source.
+    """Routes by database name. A higher version replaces a lower one from the same source.
 
-    source: the process of the routing actor that gives it out, "" from the registry; policy: a pickled routing policy,
-    b"" for the default; health: of actors that were asked how they are, by name. since: of a change the version that it
-    follows, 0 if these are all routes that there are; gone: names that have none any more.
+    Attributes:
+        policy: A pickled routing policy, or b"" for the default.
+        health: The health of the actors that were polled, by name.
+        source: The routing actor's process, or "" for the registry.
+        since: The version to which this change applies, or 0 for a complete table.
+        gone: The databases that no longer have a route.
     """
 
     version: int
@@ -164,7 +167,7 @@ class RoutingTable(msgspec.Struct, frozen=True):
     gone: tuple[str, ...] = ()
 
     def followed_by(self, next_: RoutingTable) -> RoutingTable:
-        """What the registry's next table makes of this one; this one itself if that is older, or follows another."""
+        """Apply the registry's next table. Return this one if the next is older, or applies to another version."""
         if next_.version <= self.version or next_.since not in (0, self.version):
             return self
         if not next_.since:

@@ -36,7 +36,7 @@ Ask = Callable[[Query], Awaitable[Answer | Failure]]
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """A deleted database. members: its first ones, None if it never had any; deleted_us: wall clock."""
+    """A tombstone. `members` is None if they are unknown, and `deleted_us` is Unix time in microseconds."""
 
     database_id: str
     members: Members | None
@@ -44,7 +44,7 @@ class Deleted(msgspec.Struct, frozen=True):
 
 
 class Former(msgspec.Struct, frozen=True):
-    """What a deleted database was."""
+    """The settings of a deleted database, with which it can be restored."""
 
     name: str
     region: str
@@ -120,7 +120,7 @@ class Catalogue:
         await self.run(update, _encoded(members), database_id)
 
     async def find(self, database_id: str) -> DatabaseEntry | None:
-        """The database of this id."""
+        """Return the database with this id, or None."""
         rows = await self.run(f"{_ENTRIES} WHERE id = ?", database_id)
         return _entry(rows[0]) if rows else None
 
@@ -196,7 +196,7 @@ class Catalogue:
                 await self.run(update, ",".join(wanted), replication, replicas)
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
-        """Removes a database, for good: its name is free, and its id is noted among those that are deleted."""
+        """Replace a database with its tombstone, which frees its name."""
         members = msgspec.msgpack.encode(entry.members)
         note = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
         await self._run_all(
@@ -211,12 +211,12 @@ class Catalogue:
         )
 
     async def deleted(self, until_us: int = (1 << 63) - 1) -> list[str]:
-        """The ids of databases that were deleted by then and of which something may be left, the first first."""
+        """Return the ids of the tombstones up to a time, oldest first."""
         rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
         return [str(row[0]) for row in rows]
 
     async def untold(self) -> list[Deleted]:
-        """Of these the first that followers may not know of, not too many at once."""
+        """Return the oldest tombstones whose data the followers may still have, up to a limit."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_PART,
@@ -224,11 +224,11 @@ class Catalogue:
         return [_deleted(row) for row in rows]
 
     async def note_told(self, database_id: str) -> None:
-        """All followers know that this database is deleted."""
+        """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def last_deleted(self, name: str) -> Former | None:
-        """The database of this id, or the last one of this name, that was deleted and not brought back."""
+        """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
         rows = await self.run(
             "SELECT name, region, replication, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
@@ -241,7 +241,7 @@ class Catalogue:
         return Former(str(known), str(region), str(replication), _deleted(deleted))
 
     async def note_stray(self, database_id: str, deleted_us: int) -> None:
-        """Notes a fork as deleted that was never made, unless there is such a database; from here on none can be."""
+        """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""
         await self.run(
             "INSERT OR IGNORE INTO deleted (id, members, deleted_us) "
             "SELECT ?1, NULL, ?2 WHERE NOT EXISTS (SELECT 1 FROM databases WHERE id = ?1)",
@@ -250,8 +250,9 @@ class Catalogue:
         )
 
     async def forget(self, database_id: str) -> None:
-        """Cold storage has nothing of this deleted database; if followers have not either, only the id stays of one
-        that was brought back.
+        """Remove a tombstone whose objects have left cold storage, provided that the followers have dropped it too.
+
+        The former id of a restored database stays.
         """
         await self._run_all(
             Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
@@ -262,14 +263,13 @@ class Catalogue:
         )
 
     async def was_rebuilt_for(self, system_id: str) -> bool:
-        """Whether `rebuild` was done for this system."""
+        """Return whether `rebuild` has run for this system."""
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:
-        """Takes note, in one transaction, of how far each database was rebuilt, by id; none of them has members now.
+        """Record the recovery points by database id and remove all members, in one transaction.
 
-        Nor are members known of those that are deleted. This system's catalogue is another one than its
-        predecessor's from here on.
+        Tombstones lose their members too. From here on the catalogue's history differs from that of the lost system.
         """
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_all(
@@ -280,7 +280,7 @@ class Catalogue:
         )
 
     async def rebuild_one(self, database_id: str, rebuilt: Rebuilt) -> None:
-        """As `rebuild`, of this database alone."""
+        """As `rebuild`, for one database."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_all(
             Statement(f"UPDATE databases SET {_WITHOUT_LOG} WHERE id = ?", (database_id,)),

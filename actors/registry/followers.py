@@ -1,4 +1,4 @@
-"""The registry's part in followers: where they run, how they become members of a new database, and calls of them."""
+"""Keeps the followers running, makes them members of new databases, and sends them the registry's requests."""
 
 from __future__ import annotations
 
@@ -32,11 +32,14 @@ _REMEMBERED_LOGS = 4096
 
 
 class Surveyor:
-    """Sees to it that each follower on a living node is an actor, and looks at the disks of all nodes whenever one has
-    come; whatever it has brought along is started. With virtual regions there is one node.
+    """Keeps an actor running for each follower on a live node.
 
-    sites: where each follower is, or was last; problems: what went wrong at the last look, in words; `_silent`: nodes
-    that did not answer then, which are asked again after a while.
+    When a node joins, the surveyor scans the disks of all nodes and starts the followers that it finds. A node that
+    does not respond is scanned again later. With virtual regions there is only one node, and no scan.
+
+    Attributes:
+        sites: The current or last location of each follower.
+        problems: The failures of the last check.
     """
 
     def __init__(
@@ -45,15 +48,15 @@ class Surveyor:
         self.sites = tuple(sites)
         self.problems: tuple[str, ...] = ()
         self._cluster, self._virtual, self._clock = cluster, tuple(virtual), clock
-        self._seen = {site.node for site in sites}
-        self._silent, self._again_at = set[str](), 0.0
-        self._few_since: float | None = None
+        self._surveyed = {site.node for site in sites}
+        self._unresponsive, self._retry_at = set[str](), 0.0
+        self._too_few_since: float | None = None
         self._nodes: Sequence[Node] = ()
 
     async def look(self) -> None:
-        """Does what is needed now; does not raise, but says in `problems` what went wrong, until it does not again."""
+        """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
-            await self._look()
+            await self._check_nodes()
         except Error as error:
             self.problems = (f"could not check the nodes and their followers: {error.summary}",)
 
@@ -74,7 +77,7 @@ class Surveyor:
         alive = {node.id for node in await self.nodes(cached=cached)}
         return tuple(site for site in self.sites if site.node in alive)
 
-    async def _look(self) -> None:
+    async def _check_nodes(self) -> None:
         alive = {node.id for node in await self.nodes()}
         there = [site for site in self.sites if site.node in alive]
         await self._cluster.start_followers(there)
@@ -82,33 +85,34 @@ class Surveyor:
             return
         few = len(there) < limits.FOLLOWERS
         now = self._clock()
-        self._few_since = (self._few_since or now) if few else None
-        spare = self._few_since is not None and now - self._few_since >= limits.SPARE_SECONDS
-        unseen = alive - self._seen
-        if spare or unseen - self._silent or (unseen and now >= self._again_at):
+        self._too_few_since = (self._too_few_since or now) if few else None
+        spare = self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_SECONDS
+        unseen = alive - self._surveyed
+        if spare or unseen - self._unresponsive or (unseen and now >= self._retry_at):
             found = await self._cluster.survey(self.sites, spare=spare)
             self.sites, self.problems = found.sites, found.problems
-            self._silent, self._again_at = {*found.silent}, self._clock() + limits.SPARE_SECONDS
-            self._seen = alive - self._silent
+            self._unresponsive, self._retry_at = {*found.silent}, self._clock() + limits.SPARE_SECONDS
+            self._surveyed = alive - self._unresponsive
             if spare:
-                self._few_since = None
+                self._too_few_since = None
 
 
 class Enlistment:
-    """Makes followers the members of a new database: they join it, and its log is founded on them.
+    """Bootstraps a database's log: followers first join the database, and then create the log.
 
-    Both steps can be repeated: a follower that joined or founded once answers the same again.
+    Both steps are idempotent.
     """
 
     def __init__(self, followers: FollowerCalls, surveyor: Surveyor, regions: Regions) -> None:
         self._followers, self._surveyor, self._regions = followers, surveyor, regions
-        self._telling: set[asyncio.Task[Member | None]] = set()
+        self._pending: set[asyncio.Task[Member | None]] = set()
         self._founded: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)
 
     async def join(self, entry: DatabaseEntry) -> Members:
-        """Five followers that have all joined; who does not answer is passed over while there are enough others.
+        """Choose five followers and have them join. An unresponsive follower is replaced by another.
 
-        Raises `Unreachable` if there are not.
+        Raises:
+            Unreachable: Fewer than five followers can join.
         """
         present = await self._surveyor.present(cached=True)
         silent: set[str] = set()
@@ -140,7 +144,7 @@ class Enlistment:
     async def substitute(
         self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
     ) -> str:
-        """See `Registrar.substitute`. near: a region."""
+        """See `Registrar.substitute`. Followers close to the region `near` are preferred."""
         present = await self._surveyor.present()
         stay = [site for site in present if site.follower in beside]
         left = [site for site in present if site.follower not in {*beside, *without}]
@@ -148,10 +152,13 @@ class Enlistment:
         return chosen[0] if chosen else ""
 
     async def found(self, entry: DatabaseEntry) -> None:
-        """A quorum of the members has the log's base from here on; raises `Unreachable`.
+        """Create the log on the members, and return once a quorum has it.
 
-        Who does not answer, or hangs, is not waited for: it is told again when the primary is missed, and the log
-        itself names the members to it.
+        The request to a slow member continues in the background. A member that never gets it is asked again when the
+        primary is reported missing. The log itself also tells that member who the members are.
+
+        Raises:
+            Unreachable: No quorum has created the log.
         """
         assert entry.members is not None, "members are written before the log is founded"
         everyone, base = entry.members.current, base_of(entry, entry.members)
@@ -165,9 +172,9 @@ class Enlistment:
         while left and not is_quorum(entry.members, founded):
             done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
             founded += [member for one in done if (member := one.result()) is not None]
-        self._telling |= left
+        self._pending |= left
         for one in left:
-            one.add_done_callback(self._telling.discard)
+            one.add_done_callback(self._pending.discard)
         if not is_quorum(entry.members, founded):
             raise Unreachable(
                 f"the followers of database {entry.name!r}",
@@ -191,7 +198,7 @@ class Enlistment:
 
 
 def base_of(entry: DatabaseEntry, members: Members) -> Base | None:
-    """Where the log of a fork begins, or of what was rebuilt: cold storage has what is before that."""
+    """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
     if entry.rebuilt is not None:
         return rebuilt_base(entry.rebuilt, members)
     if entry.fork is None:
@@ -201,24 +208,24 @@ def base_of(entry: DatabaseEntry, members: Members) -> Base | None:
 
 
 AskOnce = Callable[[str, Payload], Awaitable[object]]
-"""The answer of the actor of this name to one request; raises an `Error`."""
+"""Sends one request to the named actor and returns the response, or raises an `Error`."""
 
 
 Dial = Callable[[str], Coroutine[object, object, Connection]]
-"""A new connection to the actor of this name; raises an `Error`."""
+"""Opens a connection to the named actor, or raises an `Error`."""
 
 
 class FollowerCalls:
-    """Asks followers by name. own: the id of the registry's own database."""
+    """Sends requests to followers by name. `own` is the id of the catalogue's database."""
 
     def __init__(self, ask: AskOnce, dial: Dial, surveyor: Surveyor, own: str) -> None:
         self._ask, self._dial, self._surveyor, self._own = ask, dial, surveyor, own
         self._dials: dict[str, asyncio.Task[Connection]] = {}
 
     async def enlist(self, follower: str, message: m.Join | m.Found) -> object:
-        """Its answer over a connection that is kept for many databases; raises an `Error`.
+        """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
-        Both messages can be sent again, so they are if that connection has ended, ends or is silent.
+        Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.
         """
         kept = self._dials.get(follower)
         if kept is not None:
@@ -226,22 +233,22 @@ class FollowerCalls:
                 return await (await asyncio.shield(kept)).call(message, limits.CONNECT_SECONDS)
             except Error:
                 if self._dials.get(follower) is kept:
-                    _hang_up(self._dials.pop(follower))
+                    _close_dial(self._dials.pop(follower))
         if follower not in self._dials:
             self._dials[follower] = asyncio.create_task(self._dial(follower))
         return await (await asyncio.shield(self._dials[follower])).call(message, limits.CALL_SECONDS)
 
     def close(self) -> None:
-        """Ends the connections that are kept."""
+        """Close the shared connections."""
         for dial in self._dials.values():
-            _hang_up(dial)
+            _close_dial(dial)
 
     async def ask(self, follower: str, message: m.Inspect | m.Drop | m.Check | m.Read) -> object:
-        """Its answer; raises an `Error`."""
+        """Send a request and return the response, or raise an `Error`."""
         return await self._ask(follower, message)
 
     async def inspect(self, database_id: str, member: Member) -> object:
-        """What a member holds of this database; raises an `Error`."""
+        """Return the state of a database's log on one member, or raise an `Error`."""
         return await self.ask(member.follower, m.Inspect(database_id))
 
     async def responding(self, followers: Sequence[str]) -> list[str]:
@@ -255,12 +262,12 @@ class FollowerCalls:
         ]
 
     async def node_answers(self, node: str) -> bool:
-        """Whether a follower there does, any answer will do; where there is none, nothing is known against the node."""
+        """Return whether any follower on a node responds. A node without followers counts as responsive."""
         there = [site.follower for site in self._surveyor.sites if site.node == node]
         return not there or bool(await self.responding(there))
 
 
-def _hang_up(dial: asyncio.Task[Connection]) -> None:
+def _close_dial(dial: asyncio.Task[Connection]) -> None:
     if not dial.done():
         dial.cancel()
     elif not dial.cancelled() and dial.exception() is None:

@@ -1,4 +1,4 @@
-"""What actors need of Ray, as ports: only `actors.cluster.handles` knows how it is done."""
+"""The interfaces through which the registry and the routing actor use Ray. `actors.cluster` implements them."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ T = TypeVar("T")
 
 
 class Whereabouts(msgspec.Struct, frozen=True):
-    """What Ray says of an actor. node: where it is, or is to be, "" if nowhere; starting: it does not run yet."""
+    """An actor's state in Ray. `node` is where it runs or will run, or "". `starting` is set until it runs."""
 
     node: str = ""
     starting: bool = False
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """Where followers are, or were last. problems: disks that could not be used, and why, in words; silent: nodes, by
-    id, that did not say in time what is on their disks.
+    """The result of scanning the nodes' disks for followers.
+
+    Attributes:
+        sites: The current or last location of each follower.
+        problems: The disks that could not be used, with the reasons.
+        silent: The ids of the nodes that did not respond in time.
     """
 
     sites: tuple[Site, ...]
@@ -34,7 +38,7 @@ class Survey(msgspec.Struct, frozen=True):
 
 
 class Cluster(Protocol):
-    """Starting and ending actors by name. Every method ends in time, or raises an `Error`."""
+    """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails."""
 
     def actor(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
         """Return a typed stand-in for an actor, or for a guest of `host`. See `rpc.remote`."""
@@ -53,21 +57,24 @@ class Cluster(Protocol):
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
-        """Start a primary in its region, elsewhere if there is no node; nothing if one of that name lives.
+        """Start a primary in its region, or elsewhere if the region has no node. Do nothing if it is running.
 
-        avoid: a node that is better not used again; `strictly`: better another region than that node.
-        node: the node to use if it is alive.
+        Args:
+            config: The primary's configuration.
+            avoid: A node to avoid if the region has another.
+            strictly: Whether to prefer another region to the node `avoid`.
+            node: The node to use if it is alive.
         """
         ...
 
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a replica, as `start_primary`."""
+        """Start a replica, as `start_primary` does."""
         ...
 
     async def kill(self, actor: str) -> None:
-        """End the actor of this name for good, if there is one; its name is free then."""
+        """Kill the named actor permanently, if it exists, and free its name."""
         ...
 
     async def copies(self) -> Sequence[str]:
@@ -75,42 +82,42 @@ class Cluster(Protocol):
         ...
 
     async def whereabouts(self, actor: str) -> Whereabouts:
-        """What Ray says of the actor of this name now."""
+        """Return the named actor's state in Ray."""
         ...
 
     async def publish(self, table: RoutingTable) -> None:
-        """Hand a new routing table to the routing actor, which is started if there is none."""
+        """Send a routing table to the routing actor. Start that actor if it does not exist."""
         ...
 
     async def published(self) -> int:
-        """The version of the table that the routing actor was handed last."""
+        """Return the version of the routing actor's table."""
         ...
 
     async def replace_routing(self) -> None:
-        """End the routing actor and start another one, on another node if there is one."""
+        """Kill the routing actor and start another, on another node if there is one."""
         ...
 
     async def nodes(self) -> list[Node]:
-        """The nodes that are alive."""
+        """Return the live nodes."""
         ...
 
     async def start_followers(self, sites: Sequence[Site]) -> None:
-        """Start those of these, on living nodes, that are no actors any more: somebody has ended them for good."""
+        """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
         ...
 
     async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
-        """Look at the disks of all nodes, start the followers that are not where `sites` say, and tell where all are.
+        """Scan the disks of all nodes, and start the followers that are not where `sites` says.
 
-        spare: bring their number up to five without counting on those that are absent.
+        With `spare`, also start new followers until five are present.
         """
         ...
 
     async def note_registry_members(self, members: Members) -> None:
-        """Keep the members of the registry's own database where whoever starts it looks first."""
+        """Store the catalogue's members where a starting registry looks first."""
         ...
 
     def directory(self, database_id: str, role: str) -> str:
-        """Where a primary or replica keeps its files, within its node's data directory."""
+        """Return the directory of a primary or replica, relative to its node's data directory."""
         ...
 
 
@@ -118,7 +125,7 @@ class Statuses(Protocol):
     """What the routing actor needs of the cluster."""
 
     async def status(self, actor: str) -> ActorStatus:
-        """How this actor is; raises `Unreachable` if it does not say within a few seconds."""
+        """Return an actor's status. Raise `Unreachable` if it does not respond within a few seconds."""
         ...
 
     async def bookmarks(self, host: str, source: str, version: int) -> GuestBookmarks:
@@ -126,17 +133,17 @@ class Statuses(Protocol):
         ...
 
     async def report_lost(self, actor: str) -> None:
-        """Tell the registry of a replica that has been silent for long; does not raise."""
+        """Report an unresponsive replica to the registry. Never raises."""
         ...
 
     async def keep_policy(self, policy: bytes) -> None:
-        """Keep a pickled routing policy where the next process of this actor finds it; raises `Unreachable`."""
+        """Store a pickled routing policy for this actor's next process. Raises `Unreachable`."""
         ...
 
     async def kept_policy(self) -> bytes:
-        """What was kept last, b"" for none; raises `Unreachable`."""
+        """Return the stored routing policy, or b"". Raises `Unreachable`."""
         ...
 
     def crash(self, error: BaseException) -> None:
-        """End this process at once because of a fault; it is restarted."""
+        """End this process because of a fault. Ray restarts it."""
         ...

@@ -1,8 +1,8 @@
-"""Databases that no quorum of followers holds any more go on with what cold storage has.
+"""Recovers databases that have lost their quorum, from cold storage (docs/operations/recovery.md).
 
-That is so for all of a system that is no more, or for one of a system that runs. In one transaction its members go, and
-it is noted up to where it is held; which is what a recovery says, and where its log goes on (`cold.rebuild`).
-See docs/operations/recovery.md.
+This applies to all databases of a lost system, or to one database of a running system. One transaction removes a
+database's members and records its *recovery point*: the last entry in cold storage. The recovery report shows that
+point, and the new log continues from it (`cold.rebuild`).
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
 Ask = Callable[[str, m.Inspect | m.Check | m.Read], Awaitable[object]]
-"""The answer of the follower of this name; raises an `Error`."""
+"""Returns the named follower's response, or raises an `Error`."""
 
 
-class Left(msgspec.Struct, frozen=True):
-    """What is left of a database's logs, by follower. longest: who has the longest, "" if there is none."""
+class RemainingLogs(msgspec.Struct, frozen=True):
+    """The remaining logs of a database, by follower. `longest` names the follower with the longest log, or is ""."""
 
     members: Members
     logs: dict[str, m.Holding]
@@ -44,15 +44,18 @@ class Left(msgspec.Struct, frozen=True):
 _UNKNOWN = Rebuilt("", 0, problem="cold storage has not been read yet")
 
 
-def _waiting(error: Error) -> str:
+def _retry_problem(error: Error) -> str:
     """Return the status problem of a recovery that is retried after this error."""
     return f"recovery from cold storage failed and will be retried: {error.summary}"
 
 
 class Rebuilding:
-    """The registry's part in it. rebuilt: up to where its own database was, None if the whole system never was.
+    """The registry's part in a recovery.
 
-    problem: why it waits, in words, "" if it does not.
+    `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.
+
+    Attributes:
+        problem: Why the recovery of the system is waiting, or "".
     """
 
     def __init__(
@@ -61,41 +64,43 @@ class Rebuilding:
         self._catalogue, self._settings, self._ask = catalogue, settings, ask
         self._registry_id, self._rebuilt = registry_id, rebuilt
         self.problem = ""
-        self._found: dict[str, Rebuilt] = {}
+        self._points: dict[str, Rebuilt] = {}
 
     async def run(self) -> None:
-        """Decides about all databases, once for a system; tries again while cold storage fails, until cancelled."""
+        """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
         system_id = self._settings.system_id
         while self._rebuilt is not None and not await self._catalogue.was_rebuilt_for(system_id):
             try:
-                await self._decide(system_id)
-            except Error as error:  # also one that refuses access: the registry cannot begin without it
-                self.problem = _waiting(error)
+                await self._record_points(system_id)
+            except Error as error:  # even for denied access, because the registry cannot open without it
+                self.problem = _retry_problem(error)
                 await asyncio.sleep(limits.COLD_RETRY_SECONDS)
         self.problem = ""
 
-    async def _decide(self, system_id: str) -> None:
-        """What was found stays for the next attempt: it takes about a second for each database."""
+    async def _record_points(self, system_id: str) -> None:
+        """Make one attempt. Results are kept for the next, because each database takes about a second."""
         entries, room = await self._catalogue.all(), asyncio.Semaphore(limits.FINISHED_AT_ONCE)
 
         async def look(entry: DatabaseEntry) -> None:
             async with room:
-                if self._found.get(entry.database_id, _UNKNOWN).problem:
+                if self._points.get(entry.database_id, _UNKNOWN).problem:
                     try:
-                        self._found[entry.database_id] = await asyncio.to_thread(self._look, entry)
+                        self._points[entry.database_id] = await asyncio.to_thread(
+                            self._recovery_point_or_problem, entry
+                        )
                     except Error as error:
-                        self.problem = _waiting(error)  # at once: to ask for all may take long
+                        self.problem = _retry_problem(error)  # now, because the other reads may take long
                         raise
 
         for failed in await asyncio.gather(*map(look, entries), return_exceptions=True):
             if failed is not None:
                 raise failed
-        await self._catalogue.rebuild(system_id, self._found)
+        await self._catalogue.rebuild(system_id, self._points)
 
     async def decide(self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]) -> Rebuilt:
-        """Up to where this one can be rebuilt; see `Registry.recover`. present: followers on nodes that live.
+        """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
 
-        What the longest log that is left has behind cold storage's is rescued: some of it may have been acknowledged.
+        Entries of the longest remaining log that cold storage lacks are rescued first. They may have been acknowledged.
         """
         if not self._settings.cold:
             raise NotAllowed(
@@ -104,16 +109,18 @@ class Rebuilding:
             )
         left = await self.look(entry, present, gone)
         if left.longest:
-            if entry.members is not None:  # else what lies aside is what was decided to go on from
-                await self._drop_older(entry.database_id, left.logs[left.longest])
+            if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
+                await self._drop_stale_rescue(entry.database_id, left.logs[left.longest])
             await self._rescue(entry.database_id, left.longest, left.logs[left.longest].incarnation)
-        found = await asyncio.to_thread(self._found_of, entry)
+        found = await asyncio.to_thread(self._recovery_point, entry)
         held = (Member(one, log.incarnation) for one, log in left.logs.items())
         noted = entry.members.everyone if entry.members else ()
         return msgspec.structs.replace(found, former=tuple(sorted({*left.members.everyone, *noted, *held})))
 
-    async def look(self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]) -> Left:
-        """What followers have of a database that has lost its quorum; `NotAllowed` unless that is certain."""
+    async def look(
+        self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
+    ) -> RemainingLogs:
+        """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
         noted = entry.members.everyone if entry.members else ()
         asked = sorted({*present, *(one.follower for one in noted)}.difference(gone))
         requests = (self._ask(one, m.Inspect(entry.database_id)) for one in asked)
@@ -121,21 +128,21 @@ class Rebuilding:
         logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.Holding)}
         longest = max(logs, key=lambda one: (logs[one].tail.epoch, logs[one].tail.sequence), default="")
         members = logs[longest].members if longest else entry.members
-        if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be whole by now
-            return Left(Members(()), logs, longest)
+        if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be repaired by now
+            return RemainingLogs(Members(()), logs, longest)
         if members is None:
             raise NotAllowed(
                 f"recovering database {entry.name!r} before it has followers",
                 "The database needs no recovery. raylite assigns its followers at the next query.",
             )
         await self._check_lost(entry, members, gone)
-        return Left(members, logs, longest)
+        return RemainingLogs(members, logs, longest)
 
     async def _check_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
-        """Raises `NotAllowed` while a quorum of these has its log, or one who is silent may have what was acknowledged.
+        """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
 
-        One that was just made is held by followers that were not told its members yet. Those that were noted are asked,
-        too: the log of these may be that of one who was replaced.
+        The followers of a new database hold it before they know its members. The members in the catalogue are checked
+        too, because `members` may come from the log of a follower that was replaced.
         """
         noted = entry.members.everyone if entry.members else ()
         asked = [one for one in dict.fromkeys((*noted, *members.everyone)) if one.follower not in gone]
@@ -158,18 +165,18 @@ class Rebuilding:
                 f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
-    async def _drop_older(self, database_id: str, log: m.Holding) -> None:
-        """What an attempt that failed has rescued goes, if this log reaches farther: the database has gone on since."""
+    async def _drop_stale_rescue(self, database_id: str, log: m.Holding) -> None:
+        """Drop the entries that a failed attempt rescued if this log is longer. The database has advanced since."""
 
         def drop() -> None:
-            aside = Rescue(self._opened(database_id).store, database_id)
-            if aside.reach < (log.tail.epoch, log.tail.sequence):
-                aside.drop()
+            rescue = Rescue(self._open_archive(database_id).store, database_id)
+            if rescue.reach < (log.tail.epoch, log.tail.sequence):
+                rescue.drop()
 
         await asyncio.to_thread(drop)
 
     async def _rescue(self, database_id: str, follower: str, incarnation: str) -> None:
-        archive = self._archive(database_id)
+        archive = self._archive_with_rescue(database_id)
         held = await asyncio.to_thread(archive.held)
         if held is None:
             await asyncio.to_thread(archive.found, Run(token_hex(8), boottime))
@@ -182,15 +189,15 @@ class Rebuilding:
             segment = await asyncio.to_thread(archive.upload, after, pieces)
             after, last_us = segment.last, segment.last_us
 
-    def _look(self, entry: DatabaseEntry) -> Rebuilt:
+    def _recovery_point_or_problem(self, entry: DatabaseEntry) -> Rebuilt:
         try:
-            return self._found_of(entry)
+            return self._recovery_point(entry)
         except Corrupt as error:
             return Rebuilt("", 0, problem=error.summary)
 
-    def _found_of(self, entry: DatabaseEntry) -> Rebuilt:
-        """As `rebuilt_of`; raises `Corrupt` for a fork without an archive, too: that comes before its name."""
-        found = rebuilt_of(self._archive(entry.database_id))
+    def _recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
+        """As `rebuilt_of`. Also raise `Corrupt` for a fork without an archive, which precedes its catalogue entry."""
+        found = rebuilt_of(self._archive_with_rescue(entry.database_id))
         if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
             raise Corrupt(
                 "cold storage",
@@ -200,9 +207,10 @@ class Rebuilding:
         return found
 
     async def begin(self, entry: DatabaseEntry) -> None:
-        """To be called before a database gets members: cold storage holds what its log then begins with.
+        """Write the base of a recovered database's new log to cold storage. Call this before it gets members.
 
-        Raises `Corrupt` if it cannot be rebuilt.
+        Raises:
+            Corrupt: The database cannot be rebuilt.
         """
         if entry.rebuilt is None:
             return
@@ -216,19 +224,19 @@ class Rebuilding:
         await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)
 
     def _begin(self, database_id: str, rebuilt: Rebuilt) -> None:
-        archive = self._opened(database_id)
+        archive = self._open_archive(database_id)
         Rescue(archive.store, database_id).keep()
         begin_again(archive, rebuilt, Run(token_hex(8), boottime))
 
-    def _archive(self, database_id: str) -> Archive:
-        """With what was rescued."""
-        return Archive(Rescue(self._opened(database_id).store, database_id), database_id)
+    def _archive_with_rescue(self, database_id: str) -> Archive:
+        """Return a database's archive, including the rescued entries."""
+        return Archive(Rescue(self._open_archive(database_id).store, database_id), database_id)
 
-    def _opened(self, database_id: str) -> Archive:
+    def _open_archive(self, database_id: str) -> Archive:
         return open_archive(self._settings.cold, self._settings.system_id, database_id)
 
     async def report(self) -> Recovery:
-        """What was rebuilt, and up to where."""
+        """Return the recovered databases with their recovery points."""
         entries, deleted = await self._catalogue.all(), await self._catalogue.deleted()
         ids = [self._registry_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)

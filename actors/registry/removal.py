@@ -1,4 +1,4 @@
-"""What is left of deleted databases goes, wherever it is (docs/internals/architecture.md)."""
+"""Removes the data of deleted databases from nodes and from cold storage (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
@@ -30,47 +30,54 @@ Ask = Callable[[str, m.Drop], Awaitable[object]]
 
 
 class Removal:
-    """Tells followers of databases that the catalogue notes as deleted, until all that may hold something have gone.
+    """Asks the followers to drop deleted databases, until none of them can hold any data.
 
-    A follower drops its log and removes what copies there are on its node; one that is away is told when it is back.
-    All are told at once, and again after a while: by then no process that was about to start can start any more. A
-    member that stays away is not waited for: it asks about what it has when it comes back.
+    A follower drops its log and removes the database's copies on its node. Every follower is asked immediately, and
+    again after `DELETED_SECONDS`, when no pending start of a process can create files any more. An absent follower is
+    asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
+    the registry on its return.
 
-    cold: whether cold storage has something of them, too; then the note stays until that is gone.
+    With `cold`, a tombstone stays until `ColdRemoval` has removed the database's objects too.
+
+    Attributes:
+        due: Whether a tombstone may need another round.
     """
 
     def __init__(self, catalogue: Catalogue, ask: Ask, *, cold: bool) -> None:
         self.due = True
         self._catalogue, self._ask, self._cold = catalogue, ask, cold
-        self._done: dict[tuple[str, bool], set[str]] = {}
+        self._dropped: dict[tuple[str, bool], set[str]] = {}
 
     async def run(self, present: Collection[str], now_us: int) -> None:
-        """One round over these followers, if there is anything to tell; raises what the catalogue raises."""
+        """Run one round over the `present` followers if one is due. Raises the catalogue's errors."""
         if not self.due:
             return
         deleted = await self._catalogue.untold()
-        self.due, answer = bool(deleted), set(present)
+        self.due, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
-            if await self._tell(one, present, answer, seconds) and seconds >= DELETED_SECONDS:
+            if await self._drop(one, present, responsive, seconds) and seconds >= DELETED_SECONDS:
                 await self._catalogue.note_told(one.database_id)
                 if not self._cold:
                     await self._catalogue.forget(one.database_id)
                 for final in (False, True):
-                    self._done.pop((one.database_id, final), None)
+                    self._dropped.pop((one.database_id, final), None)
 
-    async def _tell(
-        self, deleted: Deleted, present: Collection[str], answer: set[str], seconds: float
+    async def _drop(
+        self, deleted: Deleted, present: Collection[str], responsive: set[str], seconds: float
     ) -> bool:
-        """Whether all those present, and all that were members, have nothing of it any more.
+        """Return whether all present followers and all former members have dropped the database.
 
-        answer: who did so far; who does not is asked again in the next round. seconds: since it was deleted.
+        A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
+        since the deletion.
         """
-        done = self._done.setdefault((deleted.database_id, seconds >= DELETED_SECONDS), set())
-        asked = sorted(answer - done)
+        done = self._dropped.setdefault((deleted.database_id, seconds >= DELETED_SECONDS), set())
+        asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
         answers = await asyncio.gather(*(self._ask(one, request) for one in asked), return_exceptions=True)
-        answer -= {one for one, said in zip(asked, answers, strict=True) if isinstance(said, BaseException)}
+        responsive -= {
+            one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)
+        }
         done |= {one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, m.Dropped)}
         members = deleted.members.everyone if deleted.members and seconds < FOLLOWER_GONE_SECONDS else ()
         return done >= {one.follower for one in members}.union(present)
@@ -80,14 +87,23 @@ Clock = Callable[[], int]
 
 
 class ColdRemoval:
-    """Removes from cold storage what it has of databases that are deleted, or of forks that were never made.
+    """Removes the objects of deleted databases and abandoned forks from cold storage.
 
-    A deleted database's objects stay for as long as every entry can be restored. A fork is in cold storage first and in
-    the catalogue last: one whose maker went away in between has a pin there, and no name. It is noted as deleted, and
-    goes as those do; so there is time to find out when a rebuilt catalogue does not name what it should.
+    A deleted database's objects stay for the retention period. A fork is written to cold storage before the catalogue,
+    so a client that dies in between leaves a pin without a name. Such a fork gets a tombstone and the same retention,
+    which leaves time to notice that a rebuilt catalogue lacks a database.
 
-    clock_us: wall clock, microseconds since 1970; problem: why something that should go does not, in words, or "".
-    is_foreign: whether cold storage holds another history of the catalogue. Then this system may be a clone.
+    Args:
+        catalogue: Holds the tombstones.
+        removal: Is made due when an abandoned fork gets a tombstone.
+        settings: The system's settings.
+        clock_us: Returns the Unix time in microseconds.
+        open_at: Opens the store at a location.
+        is_foreign: Returns whether cold storage holds another history of the catalogue, so that this system may be a
+            clone.
+
+    Attributes:
+        problem: Why the last round could not remove something, or "".
     """
 
     def __init__(
@@ -99,29 +115,29 @@ class ColdRemoval:
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self.problem, self._is_away = "", False
+        self.problem, self._is_unavailable = "", False
         self._open_at, self._is_foreign = open_at, is_foreign
         self._catalogue, self._removal, self._settings = catalogue, removal, settings
         self._clock_us = clock_us
 
     async def run(self) -> None:
-        """Looks once a day, sooner again when something went wrong, until it is cancelled; if there is cold storage."""
+        """Run a round each day until cancelled, and sooner after a failure. Do nothing without cold storage."""
         while self._settings.cold:
             await self.look()
             pause = COLD_SWEEP_SECONDS if self.problem else COLD_GRACE_SECONDS
-            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_away else pause)
+            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_unavailable else pause)
 
     async def look(self) -> None:
-        """One round; what goes wrong is the `problem` until the next."""
+        """Run one round, and record its failures in `problem`."""
         problems: list[str] = []
-        self._is_away = False
+        self._is_unavailable = False
         try:
             store = await asyncio.to_thread(self._open)
             now = await asyncio.to_thread(store.now)
-            apart = now - self._clock_us() / 1e6
-            if abs(apart) > COLD_CLOCK_SECONDS:
+            skew = now - self._clock_us() / 1e6
+            if abs(skew) > COLD_CLOCK_SECONDS:
                 problems.append(
-                    f"the clock of cold storage differs from the registry's clock by {apart:+.0f} s. "
+                    f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
@@ -137,15 +153,16 @@ class ColdRemoval:
                     due = await self._catalogue.deleted(until_us)
                     problems += [await self._remove(store, one, settled_at) for one in due]
         except Error as error:
-            self._is_away = isinstance(error, Unavailable)
+            self._is_unavailable = isinstance(error, Unavailable)
             problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
         self.problem = "; ".join(one for one in problems if one)
 
     async def fork(self, former: Former, fork_id: str) -> Fork:
-        """Makes what a database of that id begins with: the deleted one as it was last.
+        """Fork the last state of a deleted database into the archive of `fork_id`. The store's errors propagate.
 
-        Raises `NotAllowed` if cold storage has nothing of it, or none any more, `Corrupt` if it has a gap, and what the
-        store raises.
+        Raises:
+            NotAllowed: Cold storage has no data of the database.
+            Corrupt: The database's archive has a gap.
         """
         if not self._settings.cold:
             raise NotAllowed(
@@ -170,7 +187,7 @@ class ColdRemoval:
         return await asyncio.to_thread(make)
 
     async def _remove(self, store: Store, database_id: str, now: float) -> str:
-        """Removes what may go; what went wrong, in words: it holds no other database up."""
+        """Remove a database's expired objects. Return the reason for a failure or "", so that the round continues."""
         try:
             segments = await asyncio.to_thread(Archive(store, database_id).segments)
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS

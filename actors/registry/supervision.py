@@ -1,7 +1,7 @@
-"""Starts actors anew that are missed where Ray does not notice: they hang, or their machine is cut off.
+"""Replaces dedicated actors whose failure Ray does not detect, because they hang or their node is cut off.
 
-Safety never rests on this: epochs fence a process that comes back. It is about not ending what works, and about two
-callers that miss an actor at once and must not end each other's new process.
+Safety does not depend on this module, because epochs fence a process that returns. Its job is to leave working actors
+alone, and to keep two concurrent reports from killing each other's replacement.
 """
 
 from __future__ import annotations
@@ -26,31 +26,31 @@ from raylite.policies.system import PrimaryConfig, primary_name, replica_name
 
 ConfigOf = Callable[[DatabaseEntry], PrimaryConfig]
 Inspect = Callable[[str, Member], Awaitable[object]]
-"""Asks a follower what it holds of a database, by its id."""
+"""Returns the state of a member's log, given the database's id."""
 Answers = Callable[[str], Awaitable[bool]]
-"""Whether anything on this node answers."""
+"""Returns whether a node responds."""
 Unchanged = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""While it is entered this database is not deleted, nor its name given away; raises `DatabaseNotFound` if it was."""
+"""See `Databases.unchanged`."""
 Clock = Callable[[], float]
 Found = Callable[[DatabaseEntry], Awaitable[None]]
-"""Tells a database's followers who the first members are; raises an `Error`."""
+"""See `Enlistment.found`."""
 Start = Callable[[str, bool], Awaitable[None]]
 
 PROBE_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
 REPLACE_LEASES = 3
 """Number of lease lengths for which an actor that was just replaced is left alone."""
-SETTLED = ("open", "over")
-"""States of a primary that is on its way to nothing else."""
+_STABLE_STATES = ("open", "over")
+"""States of a primary that is no longer starting."""
 
 
 class Supervision:
-    """Replaces actors, each once in a while at most, however many miss it.
+    """Replaces an actor at most once in `REPLACE_LEASES` leases, however many reports arrive.
 
-    If nothing on its node answers, the new one starts on any other; else on another node of its region if there is
-    one. Whatever is being started on a node that answers is left alone: many that start at once take their time, and
-    ending them would make it longer. What they know of a database may be old by the time that they act: a name that
-    was given to another database meanwhile is never touched.
+    If the actor's node does not respond, the replacement starts on any other node. Otherwise it starts on another node
+    of the same region, if there is one. An actor that is starting on a responsive node is left alone, because many
+    concurrent starts are slow and a restart would slow them further. A report can be stale, so the actors of a
+    database that has since taken the same name are never touched.
     """
 
     def __init__(
@@ -70,18 +70,19 @@ class Supervision:
         self._cluster, self._config_of, self._clock = cluster, config_of, clock
         self._inspect, self._node_answers, self._unchanged = inspect, node_answers, unchanged
         self._found = found
-        self._looked_at: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
         self._starting: dict[str, tuple[float, float]] = {}
 
     async def primary_missed(self, entry: DatabaseEntry) -> bool:
-        """Replaces this database's primary unless a quorum may still give it a lease; returns whether it did.
+        """Replace a database's primary unless it may still have a lease. Return whether it was replaced.
 
-        Safety does not rest on it: epochs fence whoever comes back. Raises `DatabaseNotFound` if it is deleted by now.
+        Raises:
+            DatabaseNotFound: The database has been deleted.
         """
         actor = primary_name(entry.name)
         if entry.members is None or not self._is_due(actor):
             return False
-        with contextlib.suppress(Error):  # a follower that missed it can promise a primary nothing
+        with contextlib.suppress(Error):  # a follower without the log cannot vote
             await self._found(entry)
         if not await lease_is_over(
             entry.members, lambda member: self._inspect(entry.database_id, member), PROBE_SECONDS
@@ -95,7 +96,7 @@ class Supervision:
         )
 
     async def replica_lost(self, entry: DatabaseEntry, region: str) -> bool:
-        """Replaces a replica that nobody has heard of for long; returns whether it did. Raises as `primary_missed`."""
+        """Replace an unresponsive replica, and return whether it was replaced. Raises `DatabaseNotFound`."""
         actor = replica_name(entry.name, region)
         return await self._state(actor) is None and await self._replace(
             entry,
@@ -104,38 +105,38 @@ class Supervision:
         )
 
     def _is_due(self, actor: str) -> bool:
-        return self._clock() - self._looked_at.get(actor, -self._replace_seconds) >= self._replace_seconds
+        return self._clock() - self._checked_at.get(actor, -self._replace_seconds) >= self._replace_seconds
 
     async def _replace(self, entry: DatabaseEntry, actor: str, start: Start) -> bool:
-        """Ends the actor and starts another, unless it is starting. Two that miss it at once have that done once."""
+        """Kill the actor and start another, unless it is starting. Concurrent calls replace it only once."""
         if not self._is_due(actor):
             return False
         now = self._clock()
-        self._looked_at = {
-            name: at for name, at in self._looked_at.items() if now - at < self._replace_seconds
+        self._checked_at = {
+            name: at for name, at in self._checked_at.items() if now - at < self._replace_seconds
         }
-        self._looked_at[actor] = now
-        there = await self._cluster.whereabouts(actor)
-        node_answers = not there.node or await self._node_answers(there.node)
-        if node_answers and await self._is_on_its_way(actor, there):
+        self._checked_at[actor] = now
+        location = await self._cluster.whereabouts(actor)
+        node_answers = not location.node or await self._node_answers(location.node)
+        if node_answers and await self._is_starting(actor, location):
             return False
         self._starting.pop(actor, None)
         async with self._unchanged(entry) as found:
             if found.asleep or found.host:  # it has hibernated or moved meanwhile
                 return False
             await self._cluster.kill(actor)
-            await start(there.node, not node_answers)
+            await start(location.node, not node_answers)
         return True
 
-    async def _is_on_its_way(self, actor: str, there: Whereabouts) -> bool:
-        """Whether it is being started, or has yet to open, and that for less than a start may take.
+    async def _is_starting(self, actor: str, location: Whereabouts) -> bool:
+        """Return whether the actor is starting or opening, and has not exceeded the time limit for that.
 
         A blocked primary has no time limit. Its node may hold the only evidence of a missing write, and a primary on
         another node would open the database without that write.
         """
-        if not there.starting:
+        if not location.starting:
             state = await self._state(actor)
-            if state in (*SETTLED, BLOCKED, None):
+            if state in (*_STABLE_STATES, BLOCKED, None):
                 self._starting.pop(actor, None)
                 return state == BLOCKED
         now = self._clock()
@@ -146,7 +147,7 @@ class Supervision:
         return now - since < self._start_seconds
 
     async def _state(self, actor: str) -> str | None:
-        """What it says of itself, None if it says nothing."""
+        """Return the state that the actor reports, or None if it does not respond."""
         try:
             return (await self._cluster.actor(Service, actor, seconds=limits.REGISTRY_SECONDS).status()).state
         except Error:
@@ -154,54 +155,54 @@ class Supervision:
 
 
 AskMember = Callable[[Member], Awaitable[object]]
-"""Asks a follower what it holds of the database: its answer, or an `Error`."""
+"""Returns the state of a member's log, or raises an `Error`."""
 
 
 class Suspect(Protocol):
-    """One process of an actor, as it was found by its name: never whoever has that name later."""
+    """One process of an actor. It never refers to a later process with the same name."""
 
     async def answers(self) -> bool:
-        """Whether it says anything at all, in whatever state it is, within a few seconds."""
+        """Return whether the process responds within a few seconds, in any state."""
         ...
 
     async def is_running(self) -> bool:
-        """Whether Ray takes it for running; what Ray knows to be dead or starting, Ray brings up."""
+        """Return whether Ray considers the process running. Ray itself restarts one that it knows to be dead."""
         ...
 
     async def replace(self) -> None:
-        """End it for good and start another of its name, unless somebody else just did."""
+        """Kill the process and start another with its name, unless another caller has just done so."""
         ...
 
 
 async def replace_if_hung(suspect: Suspect, members: Members, inspect: AskMember, seconds: float) -> bool:
-    """Replaces a primary that is silent, is not being restarted, and surely has no lease; returns whether it did."""
+    """Replace a primary that is running, unresponsive and certainly without a lease. Return whether it was."""
     if await suspect.answers() or not await suspect.is_running():
         return False
-    if not await lease_is_over(members, inspect, seconds):  # asked last: meanwhile it has run out
+    if not await lease_is_over(members, inspect, seconds):  # checked last, to let the lease expire
         return False
     await suspect.replace()
     return True
 
 
 async def lease_is_over(members: Members, inspect: AskMember, seconds: float) -> bool:
-    """Whether it is certain that no quorum gives anybody a lease. A follower that does not answer in time might."""
+    """Return whether it is certain that no quorum grants a lease. An unresponsive follower may grant one."""
     everyone = members.everyone
-    answers = await asyncio.gather(*(_answer(inspect(member), seconds) for member in everyone))
+    answers = await asyncio.gather(*(_response(inspect(member), seconds) for member in everyone))
     free = [
         member
         for member, answer in zip(everyone, answers, strict=True)
-        if answer is not None and _is_free(answer)
+        if answer is not None and _grants_no_lease(answer)
     ]
     return not may_agree(members, free)
 
 
-async def _answer(asked: Awaitable[object], seconds: float) -> object | None:
+async def _response(request: Awaitable[object], seconds: float) -> object | None:
     try:
-        return await asyncio.wait_for(asked, seconds)
+        return await asyncio.wait_for(request, seconds)
     except (Error, TimeoutError):
         return None
 
 
-def _is_free(answer: object) -> bool:
-    """A follower that does not hold the database gives no lease either."""
+def _grants_no_lease(answer: object) -> bool:
+    """Return whether the follower's lease has expired, or the follower lacks the database."""
     return isinstance(answer, m.Unknown) or (isinstance(answer, m.Holding) and answer.lease_seconds <= 0)

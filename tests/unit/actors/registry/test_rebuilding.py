@@ -13,7 +13,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter
 from raylite.actors.core.piece import describe_all
-from raylite.actors.registry.rebuilding import Left, Rebuilding
+from raylite.actors.registry.rebuilding import Rebuilding, RemainingLogs
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable
@@ -26,7 +26,7 @@ def members_of(names: str) -> Members:
     return Members(tuple(Member(name, f"{name}.1") for name in names))
 
 
-def look(noted: str, logs: dict[str, str], gone: str) -> Left:
+def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     """What is left if the catalogue notes these members, and only those in `logs` answer: by whom their logs go."""
 
     async def ask(follower: str, message: m.Inspect | m.Check | m.Read) -> object:
