@@ -15,7 +15,7 @@ import msgspec
 
 from raylite.actors.machine import boottime, token_hex, wall_us
 from raylite.actors.registry.audit import FollowerAudit, followers_of
-from raylite.actors.registry.awake import primary_config, region_of
+from raylite.actors.registry.awake import primary_config
 from raylite.actors.registry.balancer import Balancer
 from raylite.actors.registry.catalogue import Catalogue
 from raylite.actors.registry.catalogue_primary import CataloguePrimary, PrimaryMethods
@@ -31,10 +31,12 @@ from raylite.actors.registry.overview import Overviews
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
-from raylite.actors.registry.reconciler import Reconciler, with_regions
+from raylite.actors.registry.reconciler import Reconciler
 from raylite.actors.registry.removal import ColdRemoval, Removal
+from raylite.actors.registry.reports import FailureReports
 from raylite.actors.registry.supervision import Supervision
 from raylite.actors.registry.tokens import TokenBook, TokenMethods
+from raylite.actors.registry.upkeep import Upkeep
 from raylite.actors.registry.versions import Versions
 from raylite.actors.registry.waking import Waking
 from raylite.actors.service import Surroundings
@@ -63,9 +65,6 @@ from raylite.policies.system import (
     PrimaryConfig,
     Settings,
     Site,
-    database_of,
-    primary_name,
-    replica_name,
 )
 
 OPEN_SECONDS: Final = 30.0
@@ -142,7 +141,7 @@ class Registry(TokenMethods, PrimaryMethods):
         self._membership = Membership(databases, cluster, enlistment, self._waking, self._hibernation, hold)
         moves = Moves(databases, reconciler, hosts, cluster)
         self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, hold)
-        self._supervision = Supervision(
+        supervision = Supervision(
             cluster,
             primary_config,
             followers.inspect,
@@ -151,6 +150,7 @@ class Registry(TokenMethods, PrimaryMethods):
             enlistment.found,
             config=settings.config,
         )
+        self._reports = FailureReports(databases, reconciler, supervision, self._membership, self.lookup)
         self._deletion = Deletion(databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold))
         self._removal = Removal(catalogue, followers.ask, cold=bool(settings.cold))
         self._cold_removal = ColdRemoval(
@@ -160,9 +160,9 @@ class Registry(TokenMethods, PrimaryMethods):
 
         self._is_open, self._decided = False, asyncio.Event()
         self._open_error: StorageFull | UnsupportedVersion | None = None
-        self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
-        hold(self._survey())
+        self._upkeep = Upkeep(databases, reconciler, surveyor, self._publication, self._removal, hold)
+        hold(self._upkeep.survey())
 
     def fence(self) -> None:
         """See `Service.fence`."""
@@ -223,11 +223,11 @@ class Registry(TokenMethods, PrimaryMethods):
         await self._reconciler.adopt()
         self._is_open, self._open_error = True, None
         self._decided.set()
-        self._survey_due.set()
+        self._upkeep.opened()
         for task in (
             self._publication.run(),
             self._balancer.run(),
-            self._remove_deleted(),
+            self._upkeep.remove_deleted(self.primary.time_us),
             self._cold_removal.run(),
             self._audit.run(),
         ):
@@ -255,49 +255,6 @@ class Registry(TokenMethods, PrimaryMethods):
 
     async def _present(self) -> set[str]:
         return {site.follower for site in await self._surveyor.present()}
-
-    async def _survey(self) -> None:
-        """Keep the followers running, even without a quorum. Once open, also watch routing and new regions."""
-        served: set[str] = set()
-        extending: asyncio.Task[None] | None = None
-
-        async def extend() -> None:
-            nonlocal served
-            with contextlib.suppress(Error):  # the next round tries again
-                regions = await self._surveyor.regions(cached=True)
-                if not served.issuperset(regions):
-                    await self._extend_replicas(regions)
-                served = {*regions}
-
-        while True:
-            self._survey_due.clear()
-            await self._surveyor.look()
-            if self._is_open:
-                await self._publication.check_routing()
-                if extending is None or extending.done():
-                    extending = self.primary.hold(extend())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.LOOK_SECONDS):
-                    await self._survey_due.wait()
-
-    async def _extend_replicas(self, regions: Sequence[str]) -> None:
-        await self._catalogue.extend_replicas(regions)
-        for seen in [*self._awake.by_name.values()]:
-            if with_regions(seen, regions).replicas != seen.replicas:
-                with contextlib.suppress(DatabaseNotFound):
-                    async with self._databases.unchanged(seen) as entry:
-                        await self._databases.commit(with_regions(entry, regions))
-                    self._reconciler.schedule(entry.name)
-
-    async def _remove_deleted(self) -> None:
-        while True:
-            self._removal_due.clear()
-            if self._removal.due:
-                with contextlib.suppress(Error):
-                    await self._removal.run(await self._present(), self.primary.time_us())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.LOOK_SECONDS):
-                    await self._removal_due.wait()
 
     # Reading the catalogue
 
@@ -481,8 +438,7 @@ class Registry(TokenMethods, PrimaryMethods):
         try:
             await self._deletion.delete(name, database_id)
         finally:
-            self._removal.due = True
-            self._removal_due.set()
+            self._upkeep.deleted()
         await self._publication.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
@@ -546,49 +502,23 @@ class Registry(TokenMethods, PrimaryMethods):
         await self.ready()
         await self._publication.publish()
 
-    # Reports of silent actors. A guest is never judged by them: only its host is supervised.
+    # Failure reports
 
     async def report_missing(self, name: str) -> bool:
         """Take a report that a database's primary is unreachable. Return whether the primary was replaced."""
         await self._wait_until_open()
-        if (entry := self._databases.active(name)) and entry.host:
-            self._membership.remind_followers(entry)
-            return False
-        entry = await self.lookup(name)
-        if not entry.asleep:
-            return not entry.host and await self._supervision.primary_missed(entry)
-        async with self._databases.unchanged(entry) as now:
-            if now.asleep:  # the reporter may be a replica that should have stopped
-                replicas = (replica_name(now.name, region) for region in now.replicas)
-                self._reconciler.suspect(now.name, (primary_name(now.name), *replicas))
-                await self._reconciler.reconcile(now.name)
-        return False
+        return await self._reports.primary_missing(name)
 
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Take a follower's report of silent primaries. Return the ids that belong to no database."""
         if not self._is_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        awake = {one: self._awake.by_id(one) for one in database_ids}
-        others = [one for one, entry in awake.items() if entry is None and one != self._id]
-        existing = await self._catalogue.existing(others) if others else ()
-        room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
-
-        async def check(entry: DatabaseEntry) -> None:
-            async with room:
-                with contextlib.suppress(Error):  # it is reported again
-                    await self._supervision.primary_missed(entry)
-
-        await asyncio.gather(
-            *(check(one) for one in awake.values() if one and one.name in self._awake.dedicated)
-        )
-        return tuple(one for one in others if one not in existing)
+        return await self._reports.primaries_silent([one for one in database_ids if one != self._id])
 
     async def report_lost(self, replica: str) -> bool:
         """Take a report that a replica has long been silent. Return whether the replica was replaced."""
         await self._wait_until_open()
-        entry = await self._databases.get(database_of(replica))
-        is_dedicated = entry.copies.get(replica) == ""
-        return is_dedicated and await self._supervision.replica_lost(entry, region_of(replica))
+        return await self._reports.replica_lost(replica)
 
     # Followers
 

@@ -1,0 +1,89 @@
+"""The registry's periodic checks of followers, the routing actor, new regions and deleted databases."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+
+from raylite.actors.registry.databases import Databases
+from raylite.actors.registry.followers import Surveyor
+from raylite.actors.registry.publication import Publication
+from raylite.actors.registry.reconciler import Reconciler, with_regions
+from raylite.actors.registry.removal import Removal
+from raylite.actors.service import Hold
+from raylite.policies import limits
+from raylite.policies.errors import DatabaseNotFound, Error
+
+
+class Upkeep:
+    """Runs each check every `limits.LOOK_SECONDS`, and sooner after an event that concerns it."""
+
+    def __init__(
+        self,
+        databases: Databases,
+        reconciler: Reconciler,
+        surveyor: Surveyor,
+        publication: Publication,
+        removal: Removal,
+        hold: Hold,
+    ) -> None:
+        self._databases, self._reconciler, self._surveyor = databases, reconciler, surveyor
+        self._publication, self._removal, self._hold = publication, removal, hold
+        self._is_open = False
+        self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
+
+    def opened(self) -> None:
+        """Begin the checks that need the catalogue."""
+        self._is_open = True
+        self._survey_due.set()
+
+    def deleted(self) -> None:
+        """Note that a database may have been deleted."""
+        self._removal.due = True
+        self._removal_due.set()
+
+    async def survey(self) -> None:
+        """Keep the followers running, even without a quorum. Once open, also watch routing and new regions."""
+        served: set[str] = set()
+        extending: asyncio.Task[None] | None = None
+
+        async def extend() -> None:
+            nonlocal served
+            with contextlib.suppress(Error):  # the next round tries again
+                regions = await self._surveyor.regions(cached=True)
+                if not served.issuperset(regions):
+                    await self._extend_replicas(regions)
+                served = {*regions}
+
+        while True:
+            self._survey_due.clear()
+            await self._surveyor.look()
+            if self._is_open:
+                await self._publication.check_routing()
+                if extending is None or extending.done():
+                    extending = self._hold(extend())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.LOOK_SECONDS):
+                    await self._survey_due.wait()
+
+    async def _extend_replicas(self, regions: Sequence[str]) -> None:
+        await self._databases.catalogue.extend_replicas(regions)
+        for seen in [*self._databases.awake.by_name.values()]:
+            if with_regions(seen, regions).replicas != seen.replicas:
+                with contextlib.suppress(DatabaseNotFound):
+                    async with self._databases.unchanged(seen) as entry:
+                        await self._databases.commit(with_regions(entry, regions))
+                    self._reconciler.schedule(entry.name)
+
+    async def remove_deleted(self, clock_us: Callable[[], int]) -> None:
+        """Have the followers drop deleted databases, until cancelled."""
+        while True:
+            self._removal_due.clear()
+            if self._removal.due:
+                with contextlib.suppress(Error):
+                    present = {site.follower for site in await self._surveyor.present()}
+                    await self._removal.run(present, clock_us())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.LOOK_SECONDS):
+                    await self._removal_due.wait()
