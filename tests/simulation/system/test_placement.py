@@ -10,11 +10,14 @@ from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.host import load
-from raylite.actors.host.host import Host
+from raylite.actors.host.host import BUFFER_BYTES, Host
+from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import audit, balancer, hibernation, overview
 from raylite.actors.registry.followers import Enlistment
 from raylite.actors.registry.moves import Moves
 from raylite.actors.registry.reconciler import Reconciler
+from raylite.actors.storage.directory import Directory
 from raylite.policies import host_placement, limits, promotion
 from raylite.policies.config import Config
 from raylite.policies.errors import Overloaded, Unreachable
@@ -425,3 +428,58 @@ def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
             await insert(database, 1)
 
     used(use, config=SHARED, rest_seconds=5.0)
+
+
+def test_followers_trim_the_log_of_an_evicted_database():
+    async def use(system, driver):
+        await insert(await created(driver, "a"), 1)
+        entry = await ask(driver, "lookup", "a")
+        await asyncio.sleep(15)  # the idle primary has sent nothing for a while
+        logs = [system.service(one.follower)._logs._logs[entry.database_id] for one in entry.members.current]
+        assert all(log.held.oldest is not None for log in logs)
+        hibernation.excess_guests = lambda guests, capacity: 1
+        await until(lambda: not guests(system))
+        await asyncio.sleep(1)
+        assert all(log.held.oldest is None for log in logs)
+
+    used(use, config=SHARED)
+
+
+def test_host_over_its_buffer_budget_evicts_idle_guests():
+    async def use(system, driver):
+        await created(driver, "a")
+        await created(driver, "b")
+        await created(driver, "c")
+        service = system.service("host:enam:0")
+        assert (await service.report(0.0)).capacity > 3
+        Primary.memory_bytes = BUFFER_BYTES // 3 + 1
+        assert (await service.report(0.0)).capacity == 2
+        await until(lambda: "primary:a" not in guests(system), 10)
+        await asyncio.sleep(3)
+        assert "primary:c" in guests(system)
+        assert (await service.report(0.0)).capacity > 3
+
+    used(use, config=SHARED)
+
+
+def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
+    async def use(system, driver):
+        await created(driver, "a")
+        guest, steps = guests(system)["primary:a"], []
+        close, release = PrimaryFile.close, Directory.release
+
+        def closing(self):
+            close(self)
+            steps.append(("closed", guest.is_fenced))
+
+        def releasing(self):
+            steps.append(("unlocked", guest.is_fenced))
+            release(self)
+
+        PrimaryFile.close, Directory.release = closing, releasing
+        guest.around.leave()
+        assert guest.is_fenced
+        await until(lambda: len(steps) >= 2)
+        assert steps == [("closed", True), ("unlocked", True)]
+
+    used(use, config=SHARED)
