@@ -122,6 +122,10 @@ class Transfers(Generic[T]):
         self._timers[key] = self._timer(key)
         return found
 
+    def any_open(self) -> bool:
+        """Return whether a client holds a transfer."""
+        return bool(self._held)
+
     def __contains__(self, key: str) -> bool:
         return key in self._held
 
@@ -211,6 +215,7 @@ class Exports:
     def __init__(self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[Taken]]) -> None:
         self._spool, self._take = spool, take
         self._transfers: Transfers[Export] = Transfers(owner)
+        self.any_open = self._transfers.any_open
 
     def answer(
         self, request: OpenExport | ReadExport | CloseTransfer

@@ -99,6 +99,7 @@ class Imports:
     ) -> None:
         self._owner, self._region, self._spool, self._apply = owner, region, spool, apply
         self._transfers: Transfers[Import] = Transfers(owner)
+        self.any_open = self._transfers.any_open
 
     def holds(self, request: TransferRequest) -> bool:
         """Whether the request is for this, not for the exports of the same actor."""
@@ -204,6 +205,10 @@ class PrimaryTransfers:
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
             return self._exports.answer(request)
         raise Unreachable(self._name, "the primary no longer has this import", "Start the import again.")
+
+    def any_open(self) -> bool:
+        """Return whether a client holds an import or export."""
+        return self._exports.any_open() or self._imports.any_open()
 
     async def stop(self) -> None:
         """Ends what is under way."""

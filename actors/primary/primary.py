@@ -210,6 +210,7 @@ class Primary(ControlMethods):
             return
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
+        self.idleness.has_transfers = self._transfers.any_open
         lease_seconds, hosted = self.settings.config.lease_seconds, self.hosting is not None
         core = create_core(config, self._directory, lease_seconds, hosted=hosted)
         self.relay = Relay(self, self, core)

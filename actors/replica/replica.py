@@ -85,6 +85,7 @@ class Replica(Service):
         if self.settings.cold:
             self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
+        self.idleness.has_transfers = self._exports.any_open
         if not self.is_fenced:
             self._following = Following(self, config.database, log, self._copy, self._shown)
         self._decided.set()

@@ -11,7 +11,8 @@ import pytest
 import uvloop
 from tests.services.local_system import LocalSystem
 from tests.services.test_registry import World, run
-from tests.services.test_system import until
+from tests.services.test_system import PRIMARY, until
+from tests.services.test_system import run as run_system
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
@@ -24,6 +25,7 @@ from raylite.policies.errors import NotPrimary, Unreachable
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import REGISTRY
+from raylite.policies.transfer import CloseTransfer, OpenExport
 
 ACTORS = ["primary:a", *(f"replica:a:{region}" for region in ("apac", "enam", "weur"))]
 
@@ -304,3 +306,15 @@ def test_without_a_time_a_primary_never_asks_for_rest(
         assert system.around.resting == []
 
     with_primary(tmp_path, case, 0.0)
+
+
+def test_primary_with_an_open_export_is_not_idle(tmp_path):
+    async def case(system):
+        await system.query(PRIMARY, "SELECT 1")
+        idleness = system.around.services[PRIMARY].idleness
+        opened = await system.ask(PRIMARY, OpenExport(system.database_id, "", 30.0))
+        assert idleness.seconds == 0
+        await system.ask(PRIMARY, CloseTransfer(opened.transfer))
+        assert idleness.seconds > 0
+
+    run_system(tmp_path, case)
