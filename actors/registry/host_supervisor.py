@@ -13,6 +13,7 @@ from raylite.actors.host.host import Host
 from raylite.actors.machine import boottime
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.patience import Patience
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.versions import Versions
 from raylite.actors.service import Hold
@@ -28,18 +29,12 @@ _PROBE_SECONDS: Final = 0.25
 """Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
 _PROBES_PER_CHECK: Final = 4
 """Overdue polls after which Ray is asked about the host."""
-_HUNG_CHECKS: Final = 5
-"""Consecutive checks that find a silent host running, before it is replaced. A pause of the registry counts once."""
 _ASSIGN_SECONDS: Final = 1.0
 """Time that a change waits for a host. A slower host applies the change later."""
 _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
 _RELOCATION_SECONDS: Final = 30.0
 """Minimum time between two such moves of a host, because the next node may be no better."""
-_MAX_PATIENCE: Final = 8
-"""Largest factor by which recent replacements lengthen a host's deadlines."""
-_PROBATION_SECONDS: Final = 120.0
-"""Time after a replacement, multiplied by that factor, for which the longer deadlines apply."""
 _EAGER_CHECKS: Final = 3
 """Checks that find a silent host running, after which it gets only one poll per check. Polls add to its load."""
 
@@ -84,7 +79,7 @@ class HostSupervisor:
         self._sync_due = asyncio.Event()
         self._cut_off_at: float | None = None
         self._relocate_after = 0.0
-        self._raised_patience, self._probation_until = 1, 0.0
+        self._patience = Patience()
         self._replacing = asyncio.Lock()
         context.hold(self._supervise())
         context.hold(self._synchronize())
@@ -96,11 +91,6 @@ class HostSupervisor:
         return HostLoad(
             self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
         )
-
-    @property
-    def _patience(self) -> int:
-        """The factor for the host's deadlines. An overloaded host looks hung, and replacing it adds to the load."""
-        return self._raised_patience if boottime() < self._probation_until else 1
 
     # Assignments
 
@@ -136,7 +126,9 @@ class HostSupervisor:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._context.databases.catalogue.confirm()
                 version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
-                host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS * self._patience)
+                host = self._cluster.actor(
+                    Host, self.name, seconds=limits.REGISTRY_SECONDS * self._patience.factor(boottime())
+                )
                 await host.assign(Assignments(version, guests, (), True, request))
             except Error:
                 self._sync_due.set()
@@ -163,10 +155,9 @@ class HostSupervisor:
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
 
     async def _replace_suspect(self, *, elsewhere: bool) -> None:
-        """Replace a host that may only be slow, and give its successor twice as much time."""
+        """Replace a host that may only be slow."""
         await self.replace(elsewhere=elsewhere)
-        self._raised_patience = min(2 * self._patience, _MAX_PATIENCE)
-        self._probation_until = boottime() + _PROBATION_SECONDS * self._raised_patience
+        self._patience.replaced(boottime())
 
     async def _supervise(self) -> None:
         with contextlib.suppress(Error):  # `_next_report` tries again
@@ -189,14 +180,22 @@ class HostSupervisor:
         self._context.reported(self, report)
         self._context.changed()
 
+    def _hung_checks(self) -> int:
+        return self._patience.checks(self._awake.load(self.name), boottime())
+
     async def _next_report(self) -> HostReport:
-        """Poll until the host responds, and replace it meanwhile if it hangs."""
+        """Poll until the host responds, and replace it meanwhile if it hangs.
+
+        Silence is counted in checks, so that a pause of the registry counts only once.
+        """
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
 
         async def poll(seconds: float) -> None:
             with contextlib.suppress(Error):
-                host = self._cluster.actor(Host, self.name, seconds=limits.STATUS_SECONDS * self._patience)
+                due = boottime() + seconds
+                host = self._cluster.actor(Host, self.name, seconds=float(self._hung_checks()))
                 report = await host.report(seconds, self._context.kept(self.name))
+                self._patience.late(boottime() - due, boottime())
                 if not arrived.done():
                     arrived.set_result(report)
 
@@ -205,7 +204,9 @@ class HostSupervisor:
         while True:
             if running < _EAGER_CHECKS or not probes % _PROBES_PER_CHECK:
                 self._context.hold(poll(seconds))
+            due = boottime() + seconds + _PROBE_SECONDS
             await asyncio.wait([arrived], timeout=seconds + _PROBE_SECONDS)
+            self._patience.late(boottime() - due, boottime())  # the machine may be overloaded
             if arrived.done():
                 return arrived.result()
             seconds, probes = 0.0, probes + 1
@@ -220,10 +221,7 @@ class HostSupervisor:
                     async with self._replacing:
                         await self._cluster.start_host(self.name, self.region, self.node)
                     running = 0
-                elif (
-                    running >= _HUNG_CHECKS * self._patience
-                    or boottime() - waiting_since > limits.START_SECONDS
-                ):
+                elif running >= self._hung_checks() or boottime() - waiting_since > limits.START_SECONDS:
                     node_responds = await self._context.followers.node_answers(self.node)
                     if not arrived.done():
                         log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
@@ -245,6 +243,6 @@ class HostSupervisor:
         elif self._cut_off_at is None:
             self._cut_off_at = now
         elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
-            self._relocate_after = now + _RELOCATION_SECONDS * self._patience
+            self._relocate_after = now + _RELOCATION_SECONDS * self._patience.factor(now)
             log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
             await self._replace_suspect(elsewhere=True)

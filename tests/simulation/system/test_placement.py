@@ -483,3 +483,21 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
         assert steps == [("closed", True), ("unlocked", True)]
 
     used(use, config=SHARED)
+
+
+def test_host_that_has_responded_late_may_be_silent_for_longer():
+    async def use(system, driver):
+        await created(driver, "a")
+        actor, report, stalled_until = system.actors["host:enam:0"], Host.report, 0.0
+
+        async def stalling(self, *arguments):
+            await asyncio.sleep(max(0.0, stalled_until - system.loop.now))
+            return await report(self, *arguments)
+
+        Host.report = stalling
+        for seconds in (4, 12):
+            stalled_until = system.loop.now + seconds
+            await asyncio.sleep(seconds + 2)
+        assert system.actors["host:enam:0"] is actor
+
+    used(use, config=SHARED)
