@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import Surveyor
 from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.reconciler import Reconciler, with_regions
 from raylite.actors.registry.removal import Removal
-from raylite.actors.service import Hold
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 
@@ -26,7 +25,7 @@ class Upkeep:
         surveyor: Surveyor,
         publication: Publication,
         removal: Removal,
-        hold: Hold,
+        hold: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
         self._databases, self._reconciler, self._surveyor = databases, reconciler, surveyor
         self._publication, self._removal, self._hold = publication, removal, hold
