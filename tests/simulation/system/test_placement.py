@@ -404,6 +404,7 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
         await until(lambda: "replica:read:weur" in guests(system))
         idleness = guests(system)["replica:read:weur"].idleness
         idleness.__class__ = type("Busy", (type(idleness),), {"seconds": 0.0, "__slots__": ()})
+        await asyncio.sleep(3)
         await created(driver, "idle")
         await until(lambda: "primary:idle" not in guests(system), 20)
         assert "primary:read" in guests(system)
