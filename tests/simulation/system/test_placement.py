@@ -406,7 +406,7 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
         idleness.__class__ = type("Busy", (type(idleness),), {"seconds": 0.0, "__slots__": ()})
         await asyncio.sleep(3)
         await created(driver, "idle")
-        await until(lambda: "primary:idle" not in guests(system), 20)
+        await until(lambda: "primary:idle" not in guests(system), 10)
         assert "primary:read" in guests(system)
 
     used(use, config=SHARED, rest_seconds=5.0)
