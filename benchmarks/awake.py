@@ -49,7 +49,7 @@ def main() -> None:
     parser.add_argument("--databases", type=int, default=4)
     recorder = Recorder("awake", parser)
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
-        raylite.init(data_dir=folder)
+        raylite.init(data_dir=folder, placement="dedicated")
         try:
             figures = measure(Path(folder), recorder.arguments.databases)
         finally:

@@ -142,7 +142,7 @@ def main() -> None:
     chosen = recorder.arguments
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
-        raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS)
+        raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS, placement="dedicated")
         try:
             recorder.save(**measure(Path(folder), chosen.databases, chosen.used, chosen.active, chosen.wakes))
         finally:
