@@ -41,7 +41,7 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def make_system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """For fixtures of other scopes."""
     directory = tmp_path_factory.mktemp("system")
-    raylite.init(data_dir=directory)
+    raylite.init(data_dir=directory, placement="dedicated")  # however many databases earlier tests left
     yield directory
     raylite.shutdown()
 

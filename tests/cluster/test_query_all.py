@@ -7,6 +7,7 @@ from raylite.router.client.api import delete_database
 from raylite.router.ray_data import fan_out
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")
 def test_query_over_several_databases_returns_one_typed_dataset(system, monkeypatch):
     monkeypatch.setattr(fan_out, "TASK_DATABASES", 1)
     values = {"fan-a": None, "fan-b": 2, "fan-c": 2.5}

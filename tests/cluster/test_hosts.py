@@ -1,0 +1,43 @@
+"""Hosts on real Ray."""
+
+import os
+import signal
+import time
+
+import pytest
+
+import raylite
+from raylite.actors.cluster import handles, ray_actors
+from raylite.router.client.api import delete_database
+from raylite.router.client.background import background
+
+
+def until(condition):
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.1)
+
+
+@pytest.mark.timeout(300)
+def test_hosted_databases_survive_their_host_and_move_to_dedicated_actors(system):
+    databases = [raylite.connect(f"hosted-{number}", create=True, placement="shared") for number in range(10)]
+    try:
+        for number, database in enumerate(databases):
+            database.prepare(f"CREATE TABLE t AS SELECT {number} AS n").run(timeout=90)
+        first = databases[0]
+        assert ray_actors.find("primary:hosted-0") is None
+        session = first.with_session()
+        until(lambda: session.prepare("SELECT n FROM t").all().meta.served_by == "replica:hosted-0:enam")
+
+        os.kill(background.run(handles.call(first.info().host, "status")).pid, signal.SIGKILL)
+        for number, database in enumerate(databases):
+            assert database.prepare("UPDATE t SET n = n + 1 RETURNING n").raw(timeout=90) == [[number + 1]]
+
+        first.set_placement("dedicated")
+        until(lambda: not first.info().host)
+        assert first.prepare("SELECT n FROM t").raw(timeout=90) == [[1]]
+        assert ray_actors.find("primary:hosted-0") is not None
+    finally:
+        for database in databases:
+            delete_database(database.name)
