@@ -24,6 +24,7 @@ from raylite.actors.cluster.ray_actors import (
     cause_of,
     find,
     first_answer,
+    forwarder,
     in_region,
     keep_spare,
     kill_named,
@@ -289,7 +290,7 @@ class RayCluster(Calls):
     ) -> None:
         """See `Cluster.start_host`."""
         options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
-        actor = actor_of(Host, name, await asked(on_compatible_nodes, preferring(node, options)))
+        actor = actor_of(forwarder(Host), name, await asked(on_compatible_nodes, preferring(node, options)))
         await asked(actor.remote, name, region, self._settings, RaySurroundings())
 
     async def hosts(self) -> Sequence[str]:
@@ -302,7 +303,7 @@ class RayCluster(Calls):
         """See `Cluster.start_primary`."""
         options = await asked(partial(in_region, strictly=strictly), config.region, self._settings, avoid)
         options = await asked(on_compatible_nodes, preferring(node, options))
-        actor = actor_of(Primary, primary_name(config.database), options)
+        actor = actor_of(forwarder(Primary), primary_name(config.database), options)
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def start_replica(
@@ -312,7 +313,9 @@ class RayCluster(Calls):
         directory = self.directory(entry.database_id, f"replica-{region}")
         config = ReplicaConfig(entry.database_id, entry.name, region, directory)
         options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
-        actor = actor_of(Replica, replica_name(entry.name, region), await asked(on_compatible_nodes, options))
+        actor = actor_of(
+            forwarder(Replica), replica_name(entry.name, region), await asked(on_compatible_nodes, options)
+        )
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def kill(self, actor: str) -> None:
@@ -378,7 +381,7 @@ class RayCluster(Calls):
 def start_follower(site: Site, settings: Settings) -> Any:
     """A follower actor on the node that has, or gets, its directory; on no other."""
     directory = os.path.join("followers", str(follower_number(site.follower)))
-    actor = actor_of(Follower, site.follower, on_node(site.node))
+    actor = actor_of(forwarder(Follower), site.follower, on_node(site.node))
     return actor.remote(site.follower, site.region, directory, settings, RaySurroundings())
 
 

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -195,6 +196,31 @@ database: those must leave places for all others.
 def actor(kind: type, name: str, options: dict[str, Any]) -> Any:
     """An actor class of this name; its `remote` starts one, or finds the one that lives."""
     return ray.remote(kind).options(name=name, **_OPTIONS | options)
+
+
+@cache
+def forwarder(service: type) -> type:
+    """Return an actor class that constructs a service and forwards its public coroutine methods.
+
+    Ray wraps every method of an actor's class for tracing, also those that the service calls itself for each message.
+    """
+
+    def construct(self: Any, *arguments: object) -> None:
+        self.service = service(*arguments)
+
+    def describe(self: Any) -> str:
+        return repr(self.service)
+
+    def forwarding(name: str) -> Callable[..., Awaitable[object]]:
+        async def forward(self: Any, *arguments: object) -> object:
+            return await getattr(self.service, name)(*arguments)
+
+        forward.__name__ = name
+        return forward
+
+    names = [name for name, _ in inspect.getmembers(service, inspect.iscoroutinefunction)]
+    methods = {name: forwarding(name) for name in names if not name.startswith("_")}
+    return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})
 
 
 def on_node(node: str) -> dict[str, Any]:
