@@ -111,7 +111,7 @@ def _footprint(results: Results) -> str:
             f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
         ),
         (
-            "Each awake database, with three replicas",
+            "Each dedicated database, with three replicas",
             f"{awake['processes_each']:.0f} processes, {awake['mb_each']:.0f} MB, "
             f"{awake['busy_share_each']:.1%} of the machine's CPU when idle",
         ),
@@ -125,6 +125,39 @@ def _footprint(results: Results) -> str:
             "First query of a hibernating database without replicas",
             f"median {median(run['wake_seconds']):.2f} s, longest {max(run['wake_seconds']):.2f} s",
         ),
+    )
+
+
+def _tenants(results: Results) -> str:
+    run = results["tenants"]
+    killed, neighbour, migration = run["killed_host"], run["neighbour"], run["migration"]
+    few, many = run["operator_ms_few"], run["operator_ms_all"]
+    p99 = [f"{neighbour[key]['p99_ms']:.0f} ms" for key in ("idle", "long_query", "out_of_memory")]
+    return _measurements(
+        (
+            f"Creating a database and writing to it, median of {run['databases']:,}",
+            f"{run['create_ms']:.0f} ms (PostgreSQL: {run['postgres_create_ms']:.0f} ms)",
+        ),
+        ("Each idle database", f"{run['memory_mb']:.1f} MB, {run['idle_millicores']:.2f} millicores"),
+        ("Each idle database, with three replicas", f"{run['memory_mb_with_replicas']:.1f} MB"),
+        ("First query of a hibernating database", f"{run['wake_ms']:.0f} ms"),
+        (
+            f"Killing a host with {killed['databases']} databases",
+            f"{killed['in_use_seconds']:.1f} s until four in use write again, {killed['all_seconds']:.1f} s for all",
+        ),
+        (
+            "p99 of a query beside an idle neighbour, a 20 s query, and a query that exhausts its memory",
+            f"{', '.join(p99)}; {sum(one['failures'] for one in neighbour.values())} queries failed",
+        ),
+        (
+            f"Migrating {migration['databases']:,} databases, killed halfway and resumed",
+            f"{migration['seconds']:.0f} s",
+        ),
+        (
+            f"The requests of `status` and of `list`, with 100 and with {run['total']:,} databases",
+            f"{few['status']:.0f} and {many['status']:.0f} ms; {few['list']:.0f} and {many['list']:.0f} ms",
+        ),
+        (f"Memory of the whole system with {run['total']:,} databases", f"{run['total_mb'][-1]:,} MB"),
     )
 
 
@@ -169,6 +202,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "bulk": _bulk,
     "failover": _failover,
     "footprint": _footprint,
+    "tenants": _tenants,
     "fork": _fork,
     "read-sql": _read_sql,
     "runs": _runs,
