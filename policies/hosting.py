@@ -110,5 +110,5 @@ def guest_name(config: GuestConfig) -> str:
 
 
 def is_copy(actor: str) -> bool:
-    """Return whether the name is that of a primary or replica, which may be a guest."""
+    """Return whether the actor is a primary or replica, which may be a guest."""
     return actor.startswith(("primary:", "replica:"))

@@ -34,7 +34,7 @@ def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECOND
             return store
         with contextlib.suppress(Error):
             return _check(key, store, now)
-        with _lock:  # a folder may have been replaced, which the old store refuses for good
+        with _lock:  # a folder may have been replaced, and the old store would reject it permanently
             _checked.pop(key, None)
     return _check(key, open_store(address), now)
 

@@ -120,7 +120,7 @@ class FollowerLog:
         return self.allegiance.lease_seconds(now)
 
     def missed_seconds(self, now: float) -> float:
-        """How long ago the lease ended that somebody heard since this start has not released; 0 if it did not.
+        """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count.
 
         A leader without periodic heartbeats is never missed.
         """
@@ -404,5 +404,5 @@ class Allegiance:
         return max(0.0, self._lease.until - now)
 
     def missed_seconds(self, now: float) -> float:
-        """How long ago the lease ended that somebody heard since this start has not released; 0 if it did not."""
+        """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count."""
         return max(0.0, now - self._lease.until) if self._lease.directory else 0.0

@@ -22,7 +22,7 @@ RENEW_SECONDS: Final = 1.2
 IDLE_WINDOW_BYTES: Final = 16 << 10
 """The window of an idle leader. Peers that are further behind catch up from a follower."""
 GUEST_BOUNDS: Final = Bounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
-"""A host has hundreds of windows, so each is smaller than that of a dedicated primary."""
+"""A host has hundreds of windows, so each is smaller than a dedicated primary's."""
 
 
 class OnDemandPeer(Peer):

@@ -105,7 +105,7 @@ class Monitor:
             before = self._last.pop(one, _UNKNOWN)
             self._last[one] = status
             self._recent_queries[one] = status.work.queries - before.work.queries
-            if before.bookmark not in ("", status.bookmark):  # otherwise the lag is that of an old write
+            if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
                 self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
             if one not in self._new:
                 for event in log.changes(_UNKNOWN if one in new else before, status):

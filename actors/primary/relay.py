@@ -58,7 +58,7 @@ class Owner(Protocol):
 
 
 class Relay:
-    """One reign's traffic. All of it runs on the actor's loop.
+    """The replication traffic of one epoch. All methods belong to the event loop.
 
     Attributes:
         is_idle: The primary is on demand and has no work, so no timer is running.
@@ -75,7 +75,7 @@ class Relay:
         self._confirmed_us = 0
         self.is_idle, self._woken = False, asyncio.Event()
         self.member_reviews: list[asyncio.Event] = []
-        self._trims = Trims(reign, self._link)
+        self._trims = Trims(self.core, self._link)
         self.read = LogReading(reign, self._link).read
         service.hold(supply_evidence(reign.takeover, service, reign.name))
         self._ticker = service.hold(self._tick())

@@ -269,7 +269,7 @@ class Catalogue:
     async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:
         """Record the recovery points by database id and remove all members, in one transaction.
 
-        Tombstones lose their members too. From here on the catalogue's history differs from that of the lost system.
+        Tombstones lose their members too. The catalogue's history then diverges from the lost system's.
         """
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_all(
