@@ -173,7 +173,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         await uploaded(database, [0])
         registry, own = system.actors[REGISTRY].service._rebuilding, core_of(system).database
         entry: DatabaseEntry = await driver.around.call(REGISTRY, "lookup", "shop")
-        aside = registry._archive(own)
+        aside = registry._archive_with_rescue(own)
         held = aside.held()
         stale = EntryWriter(1, held.newest.bookmark, held.newest.time_us, lambda: held.newest.time_us)
         aside.upload(held.newest.bookmark, [stale.empty().source])  # to nobody but one follower, long ago
