@@ -31,7 +31,7 @@ from raylite.router.client.results import (
 )
 from raylite.router.client.session_order import SessionAsker
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
-from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
+from raylite.router.client.statements import AsyncPast, AsyncQueries, AsyncStatement, batch_of
 from raylite.router.query.router import Router
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.exporting import Exporter
@@ -44,7 +44,7 @@ __all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 T = TypeVar("T")
 
 
-class AsyncDatabase:
+class AsyncDatabase(AsyncQueries):
     """The asyncio version of `Database`, created by `raylite.connect_async`.
 
     Use the handle, and every object that it creates, only on the event loop that connected. The errors are the same as

@@ -15,6 +15,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
 from raylite.router.client import api
 from raylite.router.client.background import background
+from raylite.router.client.catalogue import PAGE_DATABASES
 
 T = TypeVar("T")
 
@@ -22,8 +23,6 @@ CONCURRENCY: Final = 16
 """The default number of databases in progress. It hides the round trips and leaves capacity for other clients."""
 MAX_CONCURRENCY: Final = 256
 """Each database in progress must be awake, so this stays well below the default capacity of a host."""
-PAGE_DATABASES: Final = 500
-"""The number of catalogue entries that one call fetches, and that a client holds."""
 RETRY_SECONDS: Final = 60.0
 """No attempt starts later than this after the first. It outlasts a failover and the restart of a full host."""
 BACKOFF: Final = Backoff(0.1, 5.0)

@@ -17,6 +17,18 @@ from raylite.policies.validation import check
 
 Bindable = None | bool | int | float | str | bytes | bytearray | memoryview
 """The types that `bind` accepts. SQLite has no booleans: True and False become 1 and 0."""
+Parameters = Sequence[Bindable]
+"""The values that `execute` accepts for a statement's parameters."""
+
+
+def bound(sql: str, params: Parameters) -> Statement:
+    """Validate a statement with its values and return it."""
+    if not _is_row(params):
+        raise ParameterError(
+            f"the parameters must be a sequence of values, not {_type_name(params)}",
+            "For a single value, write `(value,)` or `[value]`.",
+        )
+    return checked(Mode.RUN, sql, values(params))
 
 
 def values(given: Sequence[Bindable]) -> tuple[Value, ...]:

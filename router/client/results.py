@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from functools import cached_property
+
 import msgspec
 
 from raylite.actors.stream.codec import from_failure
@@ -61,12 +64,12 @@ class Meta(msgspec.Struct, frozen=True):
     total_attempts: int
 
 
-class Result(msgspec.Struct, frozen=True):
+class Result(msgspec.Struct, frozen=True, dict=True):
     """The rows and metadata that one statement returned.
 
     Attributes:
         results: The rows, each as a dict from column name to value. If several columns share a name, the dict holds
-            the value of the last such column. Use `Statement.raw` to get all columns.
+            the value of the last such column. `rows` has all columns.
         meta: Metadata about the statement's execution.
         success: Always true, because a failed statement raises an exception. The field exists to match D1.
     """
@@ -74,6 +77,26 @@ class Result(msgspec.Struct, frozen=True):
     results: list[Row]
     meta: Meta
     success: bool = True
+
+    # `columns` and `rows` are not fields, so that a result encodes to the same JSON object as in D1.
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the columns, in order, even if there are no rows. A name can occur more than once."""
+        return self._table[0]
+
+    @property
+    def rows(self) -> list[tuple[Value, ...]]:
+        """The rows, each as a tuple with one value for each name in `columns`."""
+        return self._table[1]
+
+    @cached_property
+    def _table(self) -> tuple[tuple[str, ...], list[tuple[Value, ...]]]:
+        """The columns and rows. `results_of` sets them. A result that was decoded from JSON has only its dicts."""
+        return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
+
+    def __iter__(self) -> Iterator[tuple[Value, ...]]:
+        return iter(self.rows)
 
 
 def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:
@@ -86,7 +109,9 @@ def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Resu
             did.duration_ms, did.changes, did.last_row_id, did.changed_db, did.size_after, did.rows_read,
             did.rows_written, attempts,
         )  # fmt: skip
-        found.append(Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta))
+        result = Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta)
+        result.__dict__["_table"] = rows.columns, rows.rows
+        found.append(result)
     return found
 
 

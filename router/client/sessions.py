@@ -34,18 +34,20 @@ from raylite.router.client.results import (
     asked_of,
 )
 from raylite.router.client.session_order import SessionAsker, recalled
-from raylite.router.client.statements import AsyncStatement, batch_of
+from raylite.router.client.statements import AsyncQueries, AsyncStatement, batch_of
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
 _NAME_BYTES: Final = 16
 
 
-class AsyncSession:
+class AsyncSession(AsyncQueries):
     """The asyncio version of `Session`: a sequence of queries with sequential consistency.
 
     Tasks on the same event loop may share a session. The session runs one query at a time, in the order of the calls.
     """
+
+    _asker: SessionAsker
 
     def __init__(self, asker: SessionAsker) -> None:
         self._asker = asker
@@ -266,12 +268,14 @@ class TransactionAsker:
         return asked
 
 
-class AsyncTransaction:
+class AsyncTransaction(AsyncQueries):
     """The asyncio version of `Transaction`, with the same rules and limits.
 
     With `async with`, the transaction commits at the end of the block, or rolls back if the block raises an
     exception. Cancelling a running statement rolls back the whole transaction.
     """
+
+    _asker: TransactionAsker
 
     def __init__(self, asker: TransactionAsker) -> None:
         self._asker = asker

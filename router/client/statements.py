@@ -13,7 +13,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import Mode, Value
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker, PrimaryAsker
-from raylite.router.client.parameters import Bindable, checked, counted, values, with_rows
+from raylite.router.client.parameters import Bindable, Parameters, bound, checked, counted, values, with_rows
 from raylite.router.client.results import (
     Asked,
     Result,
@@ -99,7 +99,17 @@ class AsyncStatement:
         return await self._asker.ask(Mode.RUN, (self._text,), seconds, permit)
 
 
-class AsyncPast:
+class AsyncQueries:
+    """The base class of the objects that run SQL from asyncio code."""
+
+    _asker: Asker
+
+    async def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
+        """Run one statement and return its result. See `Database.execute`."""
+        return await AsyncStatement(self._asker, bound(sql, params)).all(timeout=timeout)
+
+
+class AsyncPast(AsyncQueries):
     """The asyncio version of `Past`: a read-only view of a database at an earlier point in its history.
 
     Attributes:

@@ -1,5 +1,8 @@
 """SQLite databases on a Ray cluster, with quorum durability, read replicas and consistent sessions."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
 from raylite import errors
 from raylite.errors import (
     BookmarkError,
@@ -34,18 +37,53 @@ from raylite.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.config import Config
-from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.policies.versions import RELEASE
-from raylite.router.client.api import connect, connect_async, init, local, set_routing_policy, shutdown
-from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-from raylite.router.client.results import Meta, Result, Timings
-from raylite.router.client.sessions import AsyncSession, AsyncTransaction
-from raylite.router.client.statements import AsyncPast, AsyncStatement
-from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
-from raylite.router.ray_data.query_all import query_all
-from raylite.router.ray_data.read_sql import read_sql
-from raylite.router.transfer.moving import Exported, ImportedFile, Step
+
+if TYPE_CHECKING:
+    from raylite.policies.config import Config
+    from raylite.policies.status import Restored, TimeSpan, Verified
+    from raylite.router.client.api import (
+        connect,
+        connect_async,
+        delete_database,
+        init,
+        list_databases,
+        local,
+        set_routing_policy,
+        shutdown,
+    )
+    from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.results import Meta, Result, Timings
+    from raylite.router.client.sessions import AsyncSession, AsyncTransaction
+    from raylite.router.client.statements import AsyncPast, AsyncStatement
+    from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
+    from raylite.router.ray_data.query_all import query_all
+    from raylite.router.ray_data.read_sql import read_sql
+    from raylite.router.transfer.moving import Exported, ImportedFile, Step
+
+# These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
+_LAZY: Final = {
+    "policies.config": ("Config",),
+    "policies.status": ("Restored", "TimeSpan", "Verified"),
+    "router.client.api": (
+        "connect",
+        "connect_async",
+        "delete_database",
+        "init",
+        "list_databases",
+        "local",
+        "set_routing_policy",
+        "shutdown",
+    ),
+    "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "router.client.results": ("Meta", "Result", "Timings"),
+    "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
+    "router.client.statements": ("AsyncPast", "AsyncStatement"),
+    "router.client.sync": ("Database", "Past", "Session", "Statement", "Transaction"),
+    "router.ray_data.query_all": ("query_all",),
+    "router.ray_data.read_sql": ("read_sql",),
+    "router.transfer.moving": ("Exported", "ImportedFile", "Step"),
+}
 
 __version__ = RELEASE
 
@@ -104,11 +142,25 @@ __all__ = [
     "Verified",
     "connect",
     "connect_async",
+    "delete_database",
     "errors",
     "init",
+    "list_databases",
     "local",
     "query_all",
     "read_sql",
     "set_routing_policy",
     "shutdown",
 ]
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> object:
+        for module, names in _LAZY.items():
+            if name in names:
+                value = globals()[name] = getattr(import_module(f"raylite.{module}"), name)
+                return value
+        raise AttributeError(f"module 'raylite' has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

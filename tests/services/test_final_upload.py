@@ -4,14 +4,14 @@ import pytest
 from tests.cluster.cold_reading import cold_rows
 
 import raylite
-from raylite.actors.cluster import final_upload
+from raylite.actors.cluster import final_upload, nodes
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import ClusterFile
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.router.client import api
 from raylite.router.client.background import background
+from raylite.router.client.process import process
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +30,7 @@ def upload(path, before=None, *, closing=False):
     async def call(actor, method, *arguments, **options):
         if before is not None:
             await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
-        return await api._process.around.call(actor, method, *arguments, **options)
+        return await process.around.call(actor, method, *arguments, **options)
 
     registry_id = DataDirectory(path).holding().record.registry_id
     return background.run(final_upload.upload(call, registry_id, ["primary:a", "primary:b"], closing=closing))
@@ -62,7 +62,7 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     async def delete(actor, _method):
         calls.append(actor)
         if actor == "primary:a" and calls.count(actor) == 2:
-            await api._process.around.call("registry", "delete", "a")
+            await process.around.call("registry", "delete", "a")
 
     assert upload(tmp_path, delete) == Report(Outcome.COMPLETE)
 
@@ -85,8 +85,8 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
     monkeypatch.setattr(final_upload, "TOTAL_SECONDS", 0.0)
-    monkeypatch.setattr(api._process, "node", ClusterFile("nowhere", "", ()))
-    monkeypatch.setattr(api._process, "cluster", api.nodes.cluster_name())
+    monkeypatch.setattr(process, "node", ClusterFile("nowhere", "", ()))
+    monkeypatch.setattr(process, "cluster", nodes.cluster_name())
     with pytest.warns(RuntimeWarning, match=r"did not respond.*still in the followers' journals"):
         raylite.shutdown()
-    assert api._process.settings is None
+    assert process.settings is None

@@ -17,6 +17,7 @@ from raylite import http
 from raylite.policies.errors import DatabaseNotFound, InvalidName, ParameterError
 from raylite.router.client import api, regions
 from raylite.router.client.background import background
+from raylite.router.client.process import process
 from raylite.router.gateway import gateway
 
 
@@ -114,7 +115,7 @@ def test_connect_reports_a_mistyped_region(shop, monkeypatch):
     with pytest.raises(InvalidName, match="wuer"):
         raylite.connect("shop", region="wuer")
     settings = msgspec.structs.replace(api.settings(), virtual=())
-    monkeypatch.setattr(api._process, "settings", settings)
+    monkeypatch.setattr(process, "settings", settings)
     monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="weur")]))
     with pytest.warns(RuntimeWarning, match="wuer"):
         raylite.connect("shop", region="wuer")

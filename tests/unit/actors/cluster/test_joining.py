@@ -91,7 +91,7 @@ def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Pat
 
 
 def test_a_forked_process_is_refused_at_once_and_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylite.router.client.api._process.joined_as", 1)
+    monkeypatch.setattr("raylite.router.client.process.process.joined_as", 1)
     monkeypatch.setattr(system, "leave", pytest.fail)
     with pytest.raises(NotAllowed, match="spawn"):
         raylite.connect("shop")

@@ -10,7 +10,7 @@ from raylite.actors.cluster import handles
 from raylite.policies.errors import InvalidName, Unreachable
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import api
+from raylite.router.client import api, connecting, lifecycle
 
 
 def test_a_process_that_has_left_its_cluster_starts_no_other() -> None:
@@ -23,14 +23,14 @@ def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytes
     def refuse() -> None:
         raise Unreachable("Ray", "away")
 
-    monkeypatch.setattr(api, "init", refuse)
+    monkeypatch.setattr(connecting, "init", refuse)
     with pytest.raises(Unreachable):  # and no warning of a coroutine that nobody awaited
         api.connect("shop")
 
 
 def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        api, "settings", lambda: Settings("system", "", b"", Regions(), virtual=("enam", "weur"))
+        lifecycle, "settings", lambda: Settings("system", "", b"", Regions(), virtual=("enam", "weur"))
     )
     with pytest.raises(InvalidName, match="the available regions are: enam, weur"):
         asyncio.run(api.connect_async("shop", region="mars"))

@@ -26,8 +26,9 @@ from raylite.policies.errors import (
 from raylite.policies.query import NEEDS_WRITER, Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import api, sync
+from raylite.router.client import connecting, sync
 from raylite.router.client.background import Background
+from raylite.router.client.process import process
 from raylite.router.client.sync import Database
 
 SOON = 10.0
@@ -38,7 +39,8 @@ SOON = 10.0
 def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[Background]:
     """A background loop for this test alone, which must leave nothing running."""
     own = Background()
-    monkeypatch.setattr(sync, "background", own)
+    for module in (sync, sync.base, sync.database, sync.transaction):
+        monkeypatch.setattr(module, "background", own)
     yield own
     if own.running is not None:
         wait_until(lambda: not own.run(_others(), SOON))
@@ -258,9 +260,9 @@ def test_what_a_program_s_former_event_loops_had_is_given_back() -> None:
     """Each `asyncio.run` left its connections open for as long as the process lived."""
     settings = Settings("system", "data", b"key", Regions())
     for _ in range(3):
-        asyncio.run(api._runtime(settings))  # pyright: ignore[reportPrivateUsage]
-    assert len(api._process.runtimes) == 1  # pyright: ignore[reportPrivateUsage]
-    api._process.runtimes.clear()  # pyright: ignore[reportPrivateUsage]
+        asyncio.run(connecting._runtime(settings))  # pyright: ignore[reportPrivateUsage]
+    assert len(process.runtimes) == 1  # pyright: ignore[reportPrivateUsage]
+    process.runtimes.clear()  # pyright: ignore[reportPrivateUsage]
 
 
 def test_a_coroutine_that_exits_ends_its_caller_alone(background: Background) -> None:

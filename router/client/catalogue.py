@@ -1,0 +1,163 @@
+"""Lists, creates, finds and deletes databases through the registry."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from raylite.actors import rpc
+from raylite.actors.cluster import handles
+from raylite.actors.registry.registry import Registry
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import (
+    DatabaseNotFound,
+    NoQuorum,
+    ParameterError,
+    Unreachable,
+)
+from raylite.policies.hosting import PlacementMode
+from raylite.policies.system import REGISTRY
+from raylite.router.client.background import background
+from raylite.router.client.lifecycle import (
+    init,
+    joined_settings,
+)
+from raylite.router.client.process import process
+from raylite.router.client.runtime import own_region
+
+T = TypeVar("T")
+PAGE_DATABASES: Final = 500
+"""The number of catalogue entries that one call fetches, and that a client holds."""
+
+
+def list_databases(pattern: str = "*") -> list[str]:
+    """Return the names of the databases, in sorted order. The call does not wake a hibernating database.
+
+    The call blocks. On an event loop, use `await asyncio.to_thread(raylite.list_databases)`.
+
+    Args:
+        pattern: A case-sensitive GLOB pattern that the names must match, such as `tenant-*`.
+
+    Returns:
+        The matching names. The list is empty if no database matches.
+
+    Raises:
+        ParameterError: `pattern` is not a string.
+        Unavailable: raylite's registry of databases did not respond.
+
+    Example:
+        ```python
+        assert "shop" in raylite.list_databases()
+        assert raylite.list_databases("tenant-*") == []
+        ```
+    """
+    if not isinstance(pattern, str):
+        raise ParameterError(f"the pattern must be a str, not {type(pattern).__name__}")
+    init()
+    return background.run(_names(pattern)) if pattern else []  # the registry reads "" as "*"
+
+
+async def _names(pattern: str) -> list[str]:
+    names: list[str] = []
+    while entries := (await database_page(pattern, names[-1] if names else "", PAGE_DATABASES)).entries:
+        names += [entry.name for entry in entries]
+    return names
+
+
+async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
+    """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
+    await joined_settings()
+    return await _ask_registry(lambda registry: registry.page(pattern, after, limit, offset))
+
+
+async def create_database(
+    name: str, *, location_hint: str = "", replication: str = "auto", placement: str = "auto"
+) -> DatabaseEntry:
+    """Create a database. Raise `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
+    mode = PlacementMode.parse(placement)
+    near = own_region(await joined_settings())
+    with handles.changing(name):
+        return await registry_actor().create(name, location_hint, near, replication, "", None, "", mode.value)
+
+
+def delete_database(name: str, *, missing_ok: bool = False) -> None:
+    """Delete a database and all of its data. Queries on its existing handles then raise `DatabaseNotFound`.
+
+    With cold storage, the command `raylite undelete` can recover the database until its retention period ends. The
+    call blocks. On an event loop, use `await asyncio.to_thread(raylite.delete_database, name)`.
+
+    Args:
+        name: The database's name. It is never read as a pattern.
+        missing_ok: Whether to do nothing if the database does not exist.
+
+    Raises:
+        DatabaseNotFound: The database does not exist, and `missing_ok` is false.
+        Unavailable: raylite's registry of databases is not available. Nothing was deleted.
+        OutcomeUnknown: The database may or may not have been deleted.
+
+    Example:
+        ```python
+        raylite.connect("scratch", create=True)
+        raylite.delete_database("scratch")
+        assert "scratch" not in raylite.list_databases()
+        ```
+    """
+    init()
+    try:
+        with handles.changing(name):
+            background.run(registry_actor().delete(name))
+    except DatabaseNotFound:
+        if not missing_ok:
+            raise
+
+
+def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
+    """Recover a deleted database, by its name or id, while cold storage still retains it.
+
+    `new_name` is required if another database now has the name.
+
+    Raises:
+        DatabaseNotFound: No such deleted database is retained.
+        DatabaseExists: The name is in use.
+        NotAllowed: Cold storage is disabled.
+        OutcomeUnknown: The database may or may not have been recovered.
+    """
+    init()
+    with handles.changing(new_name or name):
+        seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
+        return background.run(registry_actor(seconds).undelete(name, new_name))
+
+
+async def find_database(
+    name: str, *, create: bool, hint: str, near: str, placement: PlacementMode
+) -> DatabaseEntry:
+    """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
+    if create:
+        return await _ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
+    return await _ask_registry(lambda registry: registry.lookup(name))
+
+
+def registry_actor(seconds: float = limits.START_SECONDS) -> Registry:
+    """Return a proxy for the registry whose calls time out after `seconds`."""
+    return rpc.remote(Registry, process.around.call, REGISTRY, seconds)
+
+
+async def _ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
+    """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
+    config = process.settings.config if process.settings else DEFAULT_CONFIG
+    quorum_seconds = min(config.query_seconds, limits.START_SECONDS)
+    began = time.monotonic()
+    deadline = began + limits.START_SECONDS
+    while True:
+        left = deadline - time.monotonic()
+        try:
+            return await ask(registry_actor(max(0.1, left)))
+        except (Unreachable, NoQuorum) as error:
+            patience = quorum_seconds if isinstance(error, NoQuorum) else limits.START_SECONDS
+            if time.monotonic() >= began + patience:
+                raise
+            await asyncio.sleep(limits.RETRY_SECONDS)

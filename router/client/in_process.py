@@ -1,0 +1,106 @@
+"""`raylite.local`: a complete system inside this process, without Ray."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Self
+
+import msgspec
+
+from raylite.actors.cluster import system
+from raylite.actors.cluster.local import LocalSystem, surroundings
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import (
+    NotAllowed,
+)
+from raylite.router.client.background import background
+from raylite.router.client.caller import FORKED
+from raylite.router.client.lifecycle import (
+    setting_overrides,
+    shut_down_at_exit,
+    shutdown,
+)
+from raylite.router.client.process import process
+
+
+class Running:
+    """A system that `raylite.local` started in this process. As a context manager, it stops the system on exit."""
+
+    def __init__(self, system: LocalSystem) -> None:
+        self._system = system
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    @property
+    def lives(self) -> bool:
+        """Whether the system is still running."""
+        return process.local is self._system
+
+    def end(self) -> None:
+        """Stop the system, as `raylite.shutdown` does. Do nothing if the system has already stopped."""
+        if self.lives:
+            shutdown()
+
+
+def local(
+    data_dir: str | os.PathLike[str] | None = None,
+    *,
+    settings: Mapping[str, float | str] | Config | None = None,
+    placement: str | None = None,
+) -> Running:
+    """Start a complete raylite system inside this process, without Ray, for tests, notebooks and scripts.
+
+    Later calls to `connect` use this system. All followers share one disk, so the data does not survive the loss of
+    that disk.
+
+    Args:
+        data_dir: The directory in which to store the data permanently. `raylite up --data` can open this directory
+            later. The default is a temporary directory that is deleted when the system stops.
+        settings: Timeouts and limits. See `init`.
+        placement: Where databases run. See `init`.
+
+    Returns:
+        A context manager that stops the system on exit. `shutdown` also stops the system, and so does the exit
+        of the process, after all non-daemon threads have ended.
+
+    Raises:
+        NotAllowed: This process is already connected to raylite, or was forked from a connected process.
+        ParameterError: `settings` or `placement` is invalid.
+
+    Example:
+        ```python
+        with raylite.local():
+            db = raylite.connect("notes", create=True)
+            assert db.prepare("SELECT 1 + 1 AS n").first("n") == 2
+        ```
+    """
+    if process.is_forked:
+        raise NotAllowed(*FORKED)
+    overrides = setting_overrides(settings, placement)
+    with process.lock, ExitStack() as undo:
+        if process.settings is not None:
+            raise NotAllowed(
+                "calling `raylite.local()` in a process that is already connected to raylite",
+                "Call `raylite.shutdown()` first.",
+            )
+        undo.callback(shutdown)
+        if data_dir is None:
+            process.temporary = Path(mkdtemp(prefix="raylite-"))  # no finalizer, which a fork would run
+        path = process.temporary or system.data_directory(data_dir)
+        process.joined_as, process.local = os.getpid(), LocalSystem(path)
+        process.around = surroundings(process.local)
+        found = background.run(process.local.start(overrides), limits.START_SECONDS)
+        # A directory that does not exist makes clients query the replicas instead of reading their files.
+        process.settings = msgspec.structs.replace(found, data_dir=str(path / "elsewhere"))
+        undo.pop_all()
+    shut_down_at_exit()
+    return Running(process.local)

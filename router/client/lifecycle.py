@@ -1,0 +1,300 @@
+"""Connects this process to a system, starts the system if necessary, and disconnects."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import shutil
+import time
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raylite.actors.cluster import data_format, final_upload, nodes, system
+from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.executor import to_daemon_thread
+from raylite.policies import limits
+from raylite.policies.config import Config, check_running_config, checked_overrides
+from raylite.policies.errors import (
+    NotAllowed,
+    Unreachable,
+)
+from raylite.policies.hosting import PlacementMode
+from raylite.policies.regions import DEFAULT, Given, parse
+from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.router.client.background import background
+from raylite.router.client.caller import FORKED
+from raylite.router.client.process import process
+
+
+def init(
+    address: str | None = None,
+    *,
+    data_dir: str | os.PathLike[str] | None = None,
+    regions: Given | None = None,
+    wan: bool = False,
+    cold: str = "",
+    hibernate: float = limits.HIBERNATE_SECONDS,
+    retention: float = 0,
+    settings: Mapping[str, float | str] | Config | None = None,
+    placement: str | None = None,
+) -> None:
+    """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
+
+    `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`, `wan`,
+    `cold`, `hibernate` and `retention` apply only when this call starts raylite.
+
+    Args:
+        address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. By default,
+            raylite uses `RAY_ADDRESS` if that variable is set, and otherwise the running cluster that is recorded in
+            the data directory. Without either, raylite starts an embedded Ray node, which stops when this process
+            exits.
+        data_dir: The data directory. The default is `RAYLITE_DATA`, or `~/.raylite` if that variable is not set.
+        regions: The regions to simulate, as names or as a mapping from name to `(latitude, longitude)`. The default
+            for an embedded node is `enam`, `weur` and `apac`.
+        wan: Whether to delay messages between the simulated regions by realistic round-trip times.
+        cold: The location of cold storage: a directory that all nodes share, a URL (`s3://`, `gs://` or `az://`), or
+            `"off"`. The default is the previous setting. On the first start, the default is a subdirectory of the data
+            directory.
+        hibernate: The number of idle seconds after which a database hibernates. With 0, only a full host hibernates
+            databases.
+        retention: The number of days of history to keep for time travel. 0 keeps the previous setting, or selects 30
+            days on the first start.
+        settings: Timeouts and limits, as a mapping such as `{"transaction_seconds": 120}` or as a `Config`. They are
+            stored in the data directory, and a setting that the mapping omits keeps its previous value. If raylite is
+            already running, the given values must match its settings.
+        placement: Where databases run, unless they have their own placement: `"dedicated"` in their own Ray actors,
+            `"shared"` in hosts, or `"auto"` in either. This is the setting `placement`, and it takes precedence over
+            the value in `settings`. The default is the previous setting, or `"auto"` on the first start.
+
+    Raises:
+        Unreachable: The Ray cluster or raylite did not respond.
+        Unauthorized: This process does not have the secret token that the cluster uses for authentication.
+        InvalidName: A region's name or coordinates are invalid.
+        ParameterError: `cold`, `hibernate`, `retention`, `settings` or `placement` is invalid.
+        NotAllowed: This process was forked from a process that was already connected to raylite, or `settings` or
+            `placement` differs from the settings of the running system.
+        UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
+
+    Example:
+        ```python
+        raylite.init(data_dir="./data", regions=["weur", "apac"], retention=7)
+        db = raylite.connect("shop", create=True)
+        ```
+    """
+    if process.is_forked:
+        raise NotAllowed(*FORKED)
+    overrides = setting_overrides(settings, placement)
+    with process.lock, ExitStack() as undo:
+        if process.settings is not None:
+            if _is_same_cluster():
+                check_running_config(overrides, process.settings.config)
+                return
+            process.started_ray = False  # that Ray has ended, and this one is the caller's
+            shutdown()
+        path, seconds = system.data_directory(data_dir), checked_hibernation(hibernate)
+        kept = checked_retention(retention)
+        names, places = parse(regions if regions is not None else DEFAULT)
+        undo.callback(shutdown)
+        embedded = _enter_ray(address, path, cold)
+        process.joined_as, process.cluster = os.getpid(), nodes.cluster_name()
+        virtual = names if embedded or regions is not None else ()
+        start = partial(
+            system.start_system,
+            virtual=virtual,
+            regions=places,
+            wan=wan,
+            cold=cold,
+            hibernate_seconds=seconds,
+            retention_seconds=kept,
+            overrides=overrides,
+        )
+        joined = system.running_settings() or _start(path, cold, start)
+        check_running_config(overrides, joined.config)
+        process.settings = joined
+        if process.node is not None:
+            shut_down_at_exit()
+        undo.pop_all()
+
+
+def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
+    """Return the settings that the caller of `init` or `local` has set."""
+    overrides: dict[str, Any] = checked_overrides(settings)
+    if placement is not None:
+        overrides["placement"] = PlacementMode.parse(placement).value
+    return overrides
+
+
+def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
+    """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
+    path = system.data_directory(data_dir)
+    recorded = system.read_cluster_file(path)
+    lives = recorded is not None and recorded.lives
+    with process.lock, ExitStack() as undo:
+        if process.settings is None:
+            undo.callback(shutdown)
+            if lives or "RAY_ADDRESS" in os.environ:
+                _enter_ray(None, path)
+                process.joined_as, process.cluster = os.getpid(), nodes.cluster_name()
+                process.settings = system.running_settings()
+            elif recorded is not None:
+                recorded.check_stopped(path)
+            if process.settings is None:
+                raise Unreachable(
+                    f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
+                )
+            undo.pop_all()
+
+
+def shut_down_at_exit() -> None:
+    """Call `shutdown` once all non-daemon threads have ended.
+
+    `atexit` runs the newest handler first. Registering again puts this one before those that stop a new Ray node.
+    """
+    atexit.unregister(shutdown)
+    atexit.register(shutdown)
+
+
+def shutdown() -> None:
+    """Disconnect this process from raylite. If this process started raylite, with `init` or `local`, stop raylite too.
+
+    Data is kept, except in the temporary directory of `local`. Existing database handles become unusable. In a forked
+    child process, the call does nothing.
+
+    If `init` started an embedded Ray node, `shutdown` first uploads all acknowledged writes to cold storage. If the
+    upload fails, `shutdown` issues a `RuntimeWarning` and still stops the node, and the writes remain in the data
+    directory.
+
+    A process that started an embedded node or a local system calls `shutdown` automatically when it exits.
+    """
+    if process.is_forked:
+        return
+    with process.lock:
+        try:
+            report = _upload_embedded()
+        finally:
+            _leave()
+    if report is not None and report.reason:
+        warnings.warn(f"raylite was stopped. {report}", RuntimeWarning, stacklevel=2)
+
+
+def _upload_embedded() -> final_upload.Report | None:
+    if process.node is None or process.settings is None or not process.settings.cold:
+        return None
+    if nodes.cluster_name() != process.cluster:  # the program has shut Ray down itself
+        return None
+    return final_upload.run(process.node, closing=True)
+
+
+def _leave() -> None:
+    with process.lock:
+        for loop, runtime in list(process.runtimes.items()):
+            if loop is background.running:
+                background.run(runtime.close())
+            elif loop.is_running():  # the caller's own, which this thread may be
+                asyncio.run_coroutine_threadsafe(runtime.close(), loop)
+        process.runtimes.clear()
+        process.settings = None
+        if process.local is not None:
+            background.run(process.local.stop(), limits.START_SECONDS)
+            process.local, process.around = None, RaySurroundings()
+        if process.temporary is not None:
+            _remove(process.temporary)
+            process.temporary = None
+        if process.started_ray:
+            system.leave()
+            process.started_ray = False
+        node, process.node = process.node, None
+        if process.owned is not None:
+            if node is not None:
+                system.forget_cluster_file(process.owned.path, node)
+            process.owned.disown()
+            process.owned = None
+
+
+def _remove(folder: Path) -> None:
+    """Delete a directory. Retry, because an upload that is still running may create files in it."""
+    until = time.monotonic() + limits.CLOSE_SECONDS
+    while folder.exists():
+        try:
+            shutil.rmtree(folder)
+        except OSError:
+            if time.monotonic() > until:
+                raise
+            time.sleep(0.01)  # an upload does not signal its end
+
+
+async def joined_settings() -> Settings:
+    """Return the system's settings. Only a process that has yet to connect needs a thread for that."""
+    joined = process.settings
+    if joined is None or process.is_forked or not _is_same_cluster():
+        return await to_daemon_thread(settings)
+    return joined
+
+
+def _is_same_cluster() -> bool:
+    """Return False if the program has connected to another Ray cluster since this process joined raylite."""
+    return process.local is not None or nodes.cluster_name() in ("", process.cluster)
+
+
+def settings() -> Settings:
+    """Return the settings of this process's system. Join or start a system first if necessary."""
+    init()
+    assert process.settings is not None, "init raises or sets it"
+    return process.settings
+
+
+def is_local() -> bool:
+    """Return whether this process uses a system that `local` started."""
+    return process.local is not None
+
+
+def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
+    """Connect this process to Ray. Return whether that started an embedded node."""
+    if nodes.is_connected():
+        return False
+    process.started_ray = True
+    address = address or os.environ.get("RAY_ADDRESS")
+    recorded = system.read_cluster_file(path)
+    if address == "local":
+        data_format.check(path, system.absolute(cold))
+        _start_node()
+        return False
+    if address is not None:
+        system.start_ray(address)
+        return False
+    if recorded is not None and recorded.lives:
+        system.join(recorded)
+        return False
+    data_format.check(path, system.absolute(cold))
+    directory = DataDirectory(path)
+    directory.own()
+    process.owned = directory
+    if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
+        recorded.check_stopped(path)
+    _start_node()
+    return True
+
+
+def _start_node() -> None:
+    system.start_ray("local")
+    process.node = system.ClusterFile(nodes.address(), nodes.cluster_token(), ())
+
+
+def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:
+    """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
+    if process.node is None:  # otherwise it was checked before the node started
+        data_format.check(path, system.absolute(cold))
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if process.owned is None:
+        with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
+            return system.running_settings() or start(DataDirectory(path))
+    settings = start(process.owned)
+    assert process.node is not None, "the owner of a directory has started a node"
+    system.write_cluster_file(path, process.node)
+    return settings

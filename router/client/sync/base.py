@@ -1,0 +1,71 @@
+"""Runs the operations of the blocking API on the background event loop."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import TypeVar
+
+from raylite.policies import limits
+from raylite.policies.errors import OutcomeUnknown, TransactionLost, Unreachable
+from raylite.policies.query import Mode
+from raylite.policies.query import Statement as Text
+from raylite.router.client.askers import Asker
+from raylite.router.client.background import background
+from raylite.router.client.parameters import counted, seconds_of
+from raylite.router.client.results import (
+    Asked,
+)
+from raylite.router.client.sessions import TransactionAsker
+from raylite.router.query.write import WritePermit
+
+T = TypeVar("T")
+LEAST_SECONDS = 0.001
+"""The timeout that the background loop gets if a blocking read has used up the whole timeout."""
+
+
+class Blocking:
+    """Runs the queries of a blocking object on the background loop. `seconds` is the default timeout."""
+
+    def __init__(self, asker: Asker, seconds: float) -> None:
+        self._asker, self._seconds = asker, seconds
+
+    def _timeout(self, timeout: float | None) -> float:
+        return seconds_of(timeout, self._seconds, self._asker.config)
+
+    def _wait(
+        self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
+    ) -> T:
+        """Run a query other than COMMIT, and raise `OutcomeUnknown` only if it was sent as a write.
+
+        `Background.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
+        """
+        seconds, permit = self._timeout(timeout), WritePermit()
+        try:
+            return background.run(ask(seconds, permit), seconds + limits.THREAD_GRACE_SECONDS)
+        except OutcomeUnknown as error:
+            if isinstance(self._asker, TransactionAsker):
+                call_soon(partial(self._asker.abort, error.reason))
+                raise TransactionLost(self._asker.database_name, error.reason) from None
+            if permit.revoke():
+                raise Unreachable(error.database, error.reason) from None
+            raise
+
+    async def _run(self, mode: Mode, texts: Sequence[Text], seconds: float, permit: WritePermit) -> Asked:
+        return await self._asker.ask(mode, counted(texts), seconds, permit)
+
+
+def run_read_only(work: Coroutine[object, object, T], seconds: float) -> T:
+    """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
+    try:
+        return background.run(work, seconds)
+    except OutcomeUnknown as error:
+        raise Unreachable(error.database, error.reason) from None
+
+
+def call_soon(callback: Callable[[], None]) -> None:
+    """Schedule a rollback on the background loop. If the loop has ended, so have its connections and transactions."""
+    if (loop := background.running) is not None:
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(callback)

@@ -1,0 +1,432 @@
+"""The blocking API for a database."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from raylite.actors import machine
+from raylite.actors.machine import boottime
+from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import TransactionLost
+from raylite.policies.query import Mode
+from raylite.policies.session import FIRST_UNCONSTRAINED
+from raylite.policies.status import Restored, TimeSpan, Verified
+from raylite.router.client.background import background
+from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.router.client.moments import Moment
+from raylite.router.client.parameters import checked, seconds_of
+from raylite.router.client.results import (
+    Result,
+    results_of,
+)
+from raylite.router.client.sync.base import run_read_only
+from raylite.router.client.sync.past import Past
+from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.session import Session
+from raylite.router.client.sync.statement import Statement
+from raylite.router.client.sync.transaction import Transaction
+from raylite.router.transfer.moving import Exported, ImportedFile, Watch
+
+T = TypeVar("T")
+
+
+class Database(Queries):
+    """A handle for one database, created by `raylite.connect`. Threads may share a handle.
+
+    Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
+    `with_session` to read from replicas. The methods block, so use `AsyncDatabase` on an event loop.
+
+    A failed call raises a subclass of `Error`. After `OutcomeUnknown`, `PartlyApplied` or `OutcomeNotKept`, a write
+    may have taken effect, and the error's `may_have_applied` attribute is true. After any other `Error`, nothing was
+    applied. A write that is interrupted by Ctrl-C may also have taken effect.
+
+    Attributes:
+        name: The database's name.
+        region: The client's region, which determines the nearest replica.
+    """
+
+    def __init__(self, inner: AsyncDatabase) -> None:
+        super().__init__(inner.asker, inner.seconds)
+        self._inner = inner
+        self.name, self.region = inner.name, inner.region
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    def _maintenance_seconds(self) -> float:
+        """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
+        longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
+        return longest + limits.START_SECONDS
+
+    def prepare(self, sql: str) -> Statement:
+        """Create a statement that runs on the primary.
+
+        This call sends no request, so a syntax error is reported only when the statement runs.
+
+        Args:
+            sql: A single SQL statement, with `?` for each parameter.
+
+        Raises:
+            ParameterError: `sql` is not a string.
+            StatementError: The SQL contains a NUL character or a lone surrogate.
+            LimitExceeded: The SQL is longer than 1,000,000 bytes.
+
+        Example:
+            ```python
+            find = db.prepare("SELECT qty FROM orders WHERE customer = ?")
+            assert find.bind("ada").first("qty") == 3
+            ```
+        """
+        return Statement(self._inner.prepare(sql), self._seconds)
+
+    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+        """Run several statements on the primary in one transaction. If any statement fails, no statement is applied.
+
+        Args:
+            statements: The statements to run, in order.
+            timeout: The time limit for the whole batch, in seconds. The default is 30.
+
+        Returns:
+            One result for each statement.
+
+        Raises:
+            ParameterError: The batch is empty, or a statement was prepared for a different database.
+            LimitExceeded: The batch has more than 10,000 statements.
+            OutcomeUnknown: The batch may or may not have been committed.
+            Error: A statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            change = db.prepare("UPDATE orders SET qty = qty + ? WHERE customer = ?")
+            db.batch([change.bind(-1, "ada"), change.bind(1, "grace")])
+            ```
+        """
+        return self._batch(statements, timeout)
+
+    def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
+        """Run an SQL script on the primary, committing each statement separately. Stop at the first error.
+
+        Args:
+            sql: Statements separated by semicolons. A script cannot have parameters, `BEGIN` or `COMMIT`.
+            timeout: The time limit for the whole script, in seconds. The default is 30.
+
+        Returns:
+            One result for each statement.
+
+        Raises:
+            PartlyApplied: A statement failed after earlier statements had committed writes.
+            OutcomeUnknown: Any number of the statements may have been committed.
+            Error: A statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
+            ```
+        """
+        asked = self._wait(partial(self._run, Mode.SCRIPT, (checked(Mode.SCRIPT, sql),)), timeout)
+        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
+
+    def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
+        """Create a session, which reads from the nearest replica and always sees its own writes.
+
+        Args:
+            constraint: How fresh the session's reads must be. With `"first-unconstrained"` or `""`, the first query
+                can see a slightly stale state. With `"first-primary"`, the first query runs on the primary and sees
+                every acknowledged write. With `"always-primary"`, every query runs on the primary. With a bookmark,
+                the session sees a state that is at least as new as the bookmark.
+
+        Raises:
+            BookmarkError: `constraint` is neither one of these names nor a well-formed bookmark.
+
+        Example:
+            ```python
+            session = db.with_session()
+            session.prepare("INSERT INTO orders (customer, qty) VALUES ('linus', 2)").run()
+
+            # Any process can continue from the bookmark and see the write.
+            other = raylite.connect("shop").with_session(session.bookmark)
+            assert other.prepare("SELECT count(*) AS n FROM orders").first("n") == 3
+            ```
+        """
+        return Session(self._inner.with_session(constraint), self._seconds)
+
+    def transaction(self) -> Transaction:
+        """Create an interactive transaction, in which a program can read, decide and write atomically.
+
+        See `Transaction` for the rules and limits.
+
+        Example:
+            ```python
+            with db.transaction() as tx:
+                qty = tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                if qty > 0:
+                    tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
+            ```
+        """
+        return Transaction(self._inner.transaction(), self._seconds)
+
+    def run_transaction(self, work: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+        """Call a function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
+
+        Any other exception from the function rolls back the transaction and propagates to the caller.
+
+        Args:
+            work: A function that takes the `Transaction`. The function can be called several times, so it should
+                have no side effects outside the database.
+            timeout: The number of seconds after which no further attempt starts. The default is 30.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            TransactionLost: Every attempt within `timeout` was rolled back.
+            OutcomeUnknown: The last attempt may or may not have been committed.
+
+        Example:
+            ```python
+            def take_all(tx):
+                qty = tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                tx.prepare("UPDATE orders SET qty = 0 WHERE id = 1").run()
+                return qty
+
+
+            assert db.run_transaction(take_all) == 3
+            ```
+        """
+        until = boottime() + self._timeout(timeout)
+        while True:
+            try:
+                with self.transaction() as transaction:
+                    return work(transaction)
+            except TransactionLost:
+                if boottime() + limits.RETRY_SECONDS > until:
+                    raise
+            machine.here.sleep(limits.RETRY_SECONDS * machine.here.random())
+
+    def at(self, moment: Moment, *, anywhere: bool = False) -> Past:
+        """Return a read-only view of the database at an earlier bookmark or time. Time travel needs cold storage.
+
+        A bookmark is not checked until the first query on the view. That query raises `BookmarkError` if the bookmark
+        is not in the retained history.
+
+        Args:
+            moment: A bookmark or a time. A time is a `datetime`, an ISO 8601 string or a Unix timestamp in seconds,
+                and selects the last write at or before that time. A time without a time zone is read as UTC.
+            anywhere: Whether to run the view's queries on the nearest replica instead of the primary. The replica's
+                node builds the past state from cold storage and caches it.
+
+        Raises:
+            ParameterError: The time is invalid, over 5 seconds in the future, or before the earliest restore point.
+            NotAllowed: Cold storage is disabled.
+            Unreachable: The primary or cold storage did not respond.
+
+        Example:
+            ```python
+            before = db.span().newest
+            db.exec("DELETE FROM orders")
+            assert db.at(before).prepare("SELECT count(*) AS n FROM orders").first("n") == 2
+            ```
+        """
+        work = self._inner.at(moment, anywhere=anywhere)
+        inner = run_read_only(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+        return Past(inner, self._seconds)
+
+    def restore(self, moment: Moment) -> Restored:
+        """Restore the database to its state at an earlier bookmark or time.
+
+        The restore is committed as one new write. Existing sessions and bookmarks therefore stay valid, and the
+        restore can be undone.
+
+        Args:
+            moment: A bookmark or a time, as for `Database.at`.
+
+        Returns:
+            The bookmark of the restored database, and the bookmark that undoes the restore.
+
+        Raises:
+            BookmarkError: The bookmark is not in the retained history.
+            OutcomeUnknown: The restore may or may not have been committed.
+            Error: The past state could not be read. See `Database.at`.
+
+        Example:
+            ```python
+            before = db.span().newest
+            db.exec("DROP TABLE orders")
+            restored = db.restore(before)
+            print("To undo the restore, restore to", restored.undo)
+            ```
+        """
+        return background.run(self._inner.restore(moment), self._maintenance_seconds)
+
+    def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
+        """Create an independent copy of the database, from its current state or from an earlier state.
+
+        Forking needs cold storage. The fork reuses this database's snapshots and logs in cold storage instead of
+        copying them. The fork's first query may have to wait while its primary builds the database file.
+
+        Args:
+            name: The name of the new database.
+            moment: A bookmark or a time, as for `Database.at`. The default is the current state.
+            placement: Where the new database runs. See `Database.set_placement`.
+
+        Returns:
+            A handle for the new database. The handle's region is the region of this database's primary.
+
+        Raises:
+            DatabaseExists: A database named `name` already exists.
+            InvalidName: `name` is not a valid database name.
+            ParameterError: `placement` is invalid.
+            BookmarkError: The bookmark is not in the retained history.
+            OutcomeUnknown: The fork may or may not have been created.
+            Error: The past state could not be read. See `Database.at`.
+
+        Example:
+            ```python
+            staging = db.fork("shop-staging")
+            staging.exec("DELETE FROM orders")
+            assert db.prepare("SELECT count(*) AS n FROM orders").first("n") == 2
+            ```
+        """
+        seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
+        return Database(background.run(self._inner.fork(name, moment, placement=placement), seconds))
+
+    def verify(self) -> Verified:
+        """Rebuild the database from cold storage in a temporary file, and compare that file with the live database.
+
+        Returns:
+            A report whose `problems` field is empty if the live database and the rebuilt copy are intact and identical.
+
+        Raises:
+            NotAllowed: Cold storage is disabled.
+            Unreachable: The primary or cold storage did not respond.
+            Corrupt: The primary's own database file is corrupt.
+
+        Example:
+            ```python
+            assert not db.verify().problems
+            ```
+        """
+        return run_read_only(self._inner.verify(), self._maintenance_seconds)
+
+    def span(self) -> TimeSpan:
+        """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
+
+        The primary first uploads all committed writes to cold storage, so the latest point is the current state.
+
+        Raises:
+            NotAllowed: Cold storage is disabled.
+            Unreachable: The primary or cold storage did not respond.
+        """
+        return run_read_only(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+
+    def export(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        kind: str | None = None,
+        tables: Sequence[str] = (),
+        schema: bool = True,
+        data: bool = True,
+        progress: Watch | None = None,
+        timeout: float | None = None,
+    ) -> Exported:
+        """Export the database as an SQL dump or a SQLite file.
+
+        The export is a consistent snapshot that includes every write acknowledged before the call.
+
+        Args:
+            path: The output file. An existing file is replaced only when the export is complete. If the path is a
+                pipe or a symbolic link, the export is written to the pipe or to the link's target.
+            kind: `"sql"` or `"sqlite"`. The default is `"sqlite"` if the file name ends in `.db`, `.db3`, `.s3db`,
+                `.sl3`, `.sqlite` or `.sqlite3`, and `"sql"` otherwise.
+            tables: The tables to include in an SQL dump. The default is all tables.
+            schema: Whether an SQL dump includes the `CREATE` statements.
+            data: Whether an SQL dump includes the rows.
+            progress: A function that is called periodically with a `Step`, from any thread. It must not block.
+            timeout: The time limit for the export, in seconds. The default is 3,600.
+
+        Returns:
+            The path, size and bookmark of the exported file.
+
+        Raises:
+            ParameterError: The file name implies an unsupported format, such as `.csv` or `.gz`; a table does not
+                exist; or `tables`, `schema` or `data` was set for a SQLite file.
+            NotAllowed: An SQL dump would include a virtual table.
+            StorageFull: This machine, or the node that supplies the data, has no space for a copy of the database.
+
+        Example:
+            ```python
+            db.export("shop.db")
+            db.export("orders.sql", tables=["orders"], schema=False)
+            ```
+        """
+        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        work = self._inner.export(
+            path, kind=kind, tables=tables, schema=schema, data=data, progress=progress, timeout=seconds
+        )
+        return run_read_only(work, seconds + limits.THREAD_GRACE_SECONDS)
+
+    def import_file(
+        self, path: str | os.PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
+    ) -> ImportedFile:
+        """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
+
+        Other writes wait while the primary applies the file. For an SQL dump, foreign keys are checked at the end of
+        the import. `BEGIN` and `COMMIT` in the dump do not start separate transactions. `ROLLBACK` and savepoints are
+        not allowed. A SQLite file must be encoded in UTF-8, and can be imported only into a database that has no
+        tables.
+
+        Args:
+            path: The input file, whose format is detected from its first bytes. Input from a pipe is first saved to a
+                temporary file.
+            progress: A function that is called periodically with a `Step`, from any thread. It must not block.
+            timeout: The time limit for the import, in seconds. The default is 3,600.
+
+        Returns:
+            The bookmark after the import, and the numbers of statements and changed rows.
+
+        Raises:
+            StatementError: A statement failed. The message gives the line number.
+            ParameterError: The file cannot be read, or is a corrupt SQLite file.
+            NotAllowed: A statement is not allowed, or a SQLite file was given for a database that has tables.
+            OutcomeUnknown: The import may or may not have been committed.
+
+        Example:
+            ```python
+            db.export("shop.sql")
+            copy = raylite.connect("shop-copy", create=True)
+            copy.import_file("shop.sql")
+            ```
+        """
+        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        work = self._inner.import_file(path, progress=progress, timeout=seconds)
+        return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
+
+    def info(self) -> DatabaseInfo:
+        """Return the database's id, its regions and the status of its actors, without waking a hibernating database.
+
+        Raises:
+            DatabaseNotFound: The database was deleted.
+            Unreachable: raylite's registry of databases did not respond.
+        """
+        return run_read_only(self._inner.info(), limits.START_SECONDS)
+
+    def set_placement(self, placement: str) -> None:
+        """Choose where the database runs. An awake database moves in the background.
+
+        Args:
+            placement: `"dedicated"` for actors of its own, `"shared"` for hosts that it shares with other databases, or
+                `"auto"` to follow the system's `placement` setting.
+
+        Raises:
+            ParameterError: `placement` is none of these values.
+            DatabaseNotFound: The database was deleted.
+            Unreachable: raylite's registry of databases did not respond.
+            OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
+        """
+        background.run(self._inner.set_placement(placement), 2 * limits.START_SECONDS)

@@ -1,0 +1,50 @@
+"""The methods that databases, sessions, transactions and past states share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from raylite.router.client.parameters import (
+    Parameters,
+    bound,
+)
+from raylite.router.client.results import (
+    Result,
+)
+from raylite.router.client.statements import AsyncStatement, batch_of
+from raylite.router.client.sync.base import Blocking
+from raylite.router.client.sync.statement import Statement
+
+
+class Queries(Blocking):
+    """The base class of the objects that run SQL."""
+
+    def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
+        """Run one statement and return its result. This is short for `prepare(sql).bind(*params).all()`.
+
+        Outside a transaction, a write is committed before the call returns.
+
+        Args:
+            sql: A single SQL statement.
+            params: A sequence with one value for each `?`. See `Statement.bind` for the types.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            The rows, their column names, and metadata.
+
+        Raises:
+            ParameterError: `params` is not a sequence, or does not match the statement's parameters.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            db.execute("INSERT INTO orders (customer, qty) VALUES (?, ?)", ("linus", 2))
+            for customer, qty in db.execute("SELECT customer, qty FROM orders WHERE qty > ?", [2]):
+                print(customer, qty)
+            ```
+        """
+        return Statement(AsyncStatement(self._asker, bound(sql, params)), self._seconds).all(timeout=timeout)
+
+    def _batch(self, statements: Iterable[Statement], timeout: float | None) -> list[Result]:
+        return self._wait(partial(batch_of, self._asker, [one.inner for one in statements]), timeout)

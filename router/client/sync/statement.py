@@ -1,0 +1,202 @@
+"""The blocking API for a statement."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import overload
+
+from raylite.actors.machine import boottime
+from raylite.policies.query import Mode, Value
+from raylite.router.client.parameters import Bindable, with_rows
+from raylite.router.client.results import (
+    Asked,
+    Result,
+    Row,
+    as_lists,
+    first_of,
+    results_of,
+)
+from raylite.router.client.statements import AsyncStatement
+from raylite.router.client.sync.base import LEAST_SECONDS, Blocking
+
+
+class Statement(Blocking):
+    """An immutable SQL statement with its bound values, created by `prepare`. A statement can run any number of times.
+
+    A statement runs on the `Database`, `Session`, `Transaction` or `Past` object whose `prepare` method created it.
+    A statement can run until its timeout expires. The default timeout is the `query_seconds` setting, and the largest
+    permitted timeout is the `max_query_seconds` setting.
+    """
+
+    def __init__(self, inner: AsyncStatement, seconds: float) -> None:
+        super().__init__(inner.asker, seconds)
+        self._inner = inner
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    def inner(self) -> AsyncStatement:
+        """Internal: the `AsyncStatement` that this statement wraps."""
+        return self._inner
+
+    @property
+    def sql(self) -> str:
+        """The SQL of the statement."""
+        return self._inner.sql
+
+    @property
+    def params(self) -> tuple[Value, ...]:
+        """The values that are bound to the statement's parameters."""
+        return self._inner.params
+
+    def bind(self, *values: Bindable) -> Statement:
+        """Return a copy of the statement with values bound to its parameters.
+
+        The number of values is checked when the statement runs.
+
+        Args:
+            *values: One value for each parameter, in order. Each value is None, a bool, int, float or str, or a
+                bytes-like object. A bool is stored as 0 or 1, and NaN is stored as NULL.
+
+        Raises:
+            ParameterError: A value has an unsupported type, an integer does not fit in 64 bits, or a string contains
+                a NUL character or a lone surrogate.
+            LimitExceeded: A value is larger than 64 MiB, or there are more than 32,766 values.
+
+        Example:
+            ```python
+            insert = db.prepare("INSERT INTO orders (customer, qty) VALUES (?, ?)")
+            insert.bind("linus", 2).run()
+            insert.bind("margaret", 7).run()
+            ```
+        """
+        return Statement(self._inner.bind(*values), self._seconds)
+
+    def all(self, *, timeout: float | None = None) -> Result:
+        """Run the statement and return all of its rows, with metadata.
+
+        Outside a transaction, a write is committed before the call returns.
+
+        Args:
+            timeout: The time limit for the call, in seconds, including waits and retries. The default is 30.
+
+        Raises:
+            StatementError: SQLite rejected the statement. A constraint violation raises the subclass
+                `ConstraintError`.
+            ParameterError: The number of bound values does not match the number of parameters.
+            NotAllowed: raylite does not permit the statement, or the SQL contains several statements.
+            LimitExceeded: The statement ran for too long, or its result is too large.
+            Unavailable: The statement could not run. Nothing was applied, so a retry is safe.
+            OutcomeUnknown: A write may or may not have been committed.
+            PartlyApplied: An `OR FAIL` statement failed after it had written some rows, which were committed.
+            OutcomeNotKept: A write was committed, but the rows that it returned were lost.
+
+        Example:
+            ```python
+            result = db.prepare("SELECT customer, qty FROM orders WHERE qty > ?").bind(4).all()
+            assert result.results == [{"customer": "grace", "qty": 5}]
+            print(result.meta.served_by_region)
+            ```
+        """
+        asked = self._ask(timeout)
+        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+
+    def run(self, *, timeout: float | None = None) -> Result:
+        """Run the statement and return its result. `run` is identical to `all`, and is conventionally used for writes.
+
+        See `Statement.all` for the arguments and errors.
+
+        Example:
+            ```python
+            result = db.prepare("UPDATE orders SET qty = qty + 1").run()
+            assert result.meta.changes == 2
+            ```
+        """
+        return self.all(timeout=timeout)
+
+    def run_many(self, rows: Iterable[Sequence[Bindable]], *, timeout: float | None = None) -> Result:
+        """Run the statement once for each row of values, atomically. If any row fails, no row is applied.
+
+        For bulk writes, this method is much faster than a batch with one statement for each row.
+
+        Args:
+            rows: The rows. Each row is a sequence of the values that `bind` accepts.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            A single result whose `meta.changes` is the total for all rows. The output of `RETURNING` is discarded.
+
+        Raises:
+            ParameterError: `rows` is empty, or contains an invalid row or value.
+            LimitExceeded: There are more than 100,000 rows.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            insert = db.prepare("INSERT INTO orders (customer, qty) VALUES (?, ?)")
+            result = insert.run_many([("linus", 2), ("margaret", 7)])
+            assert result.meta.changes == 2
+            ```
+        """
+        text = with_rows(self.sql, rows)  # on this thread, because a generator may itself run queries
+        asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
+        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+
+    @overload
+    def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...
+    @overload
+    def first(self, column: str, *, timeout: float | None = None) -> Value: ...
+    def first(self, column: str | None = None, *, timeout: float | None = None) -> Row | Value:
+        """Run the statement and return its first row, or one value from that row.
+
+        raylite does not add a `LIMIT` clause, so SQLite still computes the whole result.
+
+        Args:
+            column: The name of the column to return. By default, the whole row is returned.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            The row as a dict, or the value of `column`. None if the result has no rows.
+
+        Raises:
+            StatementError: The result has no column named `column`, and the statement changed nothing.
+            PartlyApplied: The result has no column named `column`, but the statement's writes remain in effect.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            find = db.prepare("SELECT customer, qty FROM orders WHERE id = ?")
+            assert find.bind(1).first() == {"customer": "ada", "qty": 3}
+            assert find.bind(1).first("qty") == 3
+            assert find.bind(99).first() is None
+            ```
+        """
+        return first_of(self._ask(timeout).answer.results[0], column)
+
+    def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
+        """Run the statement and return each row as a list. Unlike `all`, `raw` keeps columns that share a name.
+
+        Args:
+            column_names: Whether to put a list of the column names before the first row.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Raises:
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            rows = db.prepare("SELECT customer, qty FROM orders ORDER BY id").raw(column_names=True)
+            assert rows == [["customer", "qty"], ["ada", 3], ["grace", 5]]
+            ```
+        """
+        return as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
+
+    def _ask(self, timeout: float | None) -> Asked:
+        """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
+        seconds = self._seconds if timeout is None else self._timeout(timeout)  # saves two calls per read
+        until = boottime() + seconds
+        return self._inner.read(seconds) or self._wait(
+            self._inner.ask, max(LEAST_SECONDS, until - boottime())
+        )

@@ -1,0 +1,101 @@
+"""The blocking API for an interactive transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from raylite.policies import limits
+from raylite.policies.errors import OutcomeUnknown
+from raylite.policies.query import Answer, Mode
+from raylite.policies.query import Statement as Text
+from raylite.router.client.background import background
+from raylite.router.client.results import (
+    Result,
+)
+from raylite.router.client.sessions import AsyncTransaction
+from raylite.router.client.sync.base import call_soon
+from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.statement import Statement
+
+
+class Transaction(Queries):
+    """An interactive, serializable transaction, created by `Database.transaction` or `Session.transaction`.
+
+    As a context manager, the transaction commits at the end of the block, or rolls back if the block raises an
+    exception. The transaction starts on the primary with its first statement, even if that statement is a read. Other
+    writes to the database wait until the transaction finishes.
+
+    After an SQL error, such as a constraint violation, only the failed statement is rolled back, unless the statement
+    uses `OR ROLLBACK`. raylite rolls back the whole transaction after a failover, after 60 seconds in total, or after
+    10 idle seconds. The next statement or the commit then raises `TransactionLost`. Use `Database.run_transaction` to
+    retry such a transaction automatically. Only the commit can raise `OutcomeUnknown`.
+    """
+
+    def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
+        super().__init__(inner.asker, seconds)
+        self._inner = inner
+
+    def __del__(self) -> None:
+        """Roll back an abandoned transaction at once, because other writes wait for it."""
+        if not self._inner.is_over:
+            call_soon(self._inner.leave)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._inner.is_over:
+            return
+        if kind is None:
+            self.commit()
+        else:
+            self.rollback()
+
+    def prepare(self, sql: str) -> Statement:
+        """Create a statement that runs in this transaction. `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` are allowed.
+
+        See `Database.prepare` for the arguments and errors.
+        """
+        return Statement(self._inner.prepare(sql), self._seconds)
+
+    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+        """Run several statements atomically in this transaction, and return one result for each statement.
+
+        After an SQL error, the batch is rolled back and the transaction stays open. See `Database.batch` for the
+        arguments and errors.
+        """
+        return self._batch(statements, timeout)
+
+    def answer(self, texts: Sequence[Text], *, mode: Mode, timeout: float | None = None) -> Answer:
+        """Internal: run statements in this transaction and return the raw response."""
+        return self._wait(partial(self._run, mode, texts), timeout).answer
+
+    def commit(self, *, timeout: float | None = None) -> None:
+        """Commit the transaction. The transaction cannot be used afterwards, even if the commit fails.
+
+        Args:
+            timeout: The time limit for the commit, in seconds. The default is 30.
+
+        Raises:
+            TransactionLost: The transaction was rolled back, and none of its writes were applied.
+            ConstraintError: The transaction violated a deferred foreign key and was rolled back.
+            OutcomeUnknown: The transaction may or may not have been committed.
+            ParameterError: `commit` or `rollback` was already called.
+        """
+        seconds = self._timeout(timeout)
+        background.run(self._inner.commit(timeout=seconds), seconds + limits.THREAD_GRACE_SECONDS)
+
+    def rollback(self) -> None:
+        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
+        if background.is_here:  # called by a finalizer, which can interrupt any code on the loop
+            background.loop.call_soon(self._inner.leave)
+            return
+        try:
+            background.run(self._inner.rollback(), limits.THREAD_GRACE_SECONDS)
+        except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
+            call_soon(self._inner.leave)
