@@ -149,6 +149,14 @@ TRANSFER_HOLD_SECONDS = 1.0
 """An actor that has nothing new to say about a transfer answers after this long."""
 TRANSFER_IDLE_SECONDS = 60.0
 """Time without client activity after which an import or export is aborted."""
+LOAD_COLUMNS = 2000
+"""Maximum number of columns in a loaded table."""
+LOAD_CHUNK_BYTES = 512 << 10
+"""Approximate size of the Arrow data or text that a load converts at a time."""
+LOAD_CHUNK_VALUES = 100_000
+"""Maximum number of values that a load converts at a time, because each becomes a Python object."""
+STAGING_IDLE_SECONDS = 48 * 3600.0
+"""Time without a write after which the staged rows of an unfinished `write_dataset` call count as abandoned."""
 
 # HTTP
 HTTP_PORT = 8787

@@ -13,10 +13,11 @@ import msgspec
 
 
 class Kind(enum.StrEnum):
-    """What a file is. SQL: statements as UTF-8 text; SQLITE: a SQLite database."""
+    """What a file is. SQL: statements as UTF-8 text; SQLITE: a SQLite database; ROWS: see `table_load`."""
 
     SQL = "sql"
     SQLITE = "sqlite"
+    ROWS = "rows"
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -1,0 +1,66 @@
+"""The file that a client uploads to load rows into a table, and the tables in which Ray Data stages rows.
+
+The file is a sequence of frames. Each is a length of four bytes and then a MessagePack value: first a `TableLoad`, then
+any number of `Chunk`s. Chunks hold plain SQLite values, so the primary needs no library for the source's format.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+import msgspec
+
+from raylite.policies.query import Value
+
+LENGTH_BYTES: Final = 4
+STAGING_PREFIX: Final = "_raylite_staging_"
+STAGING_COLUMNS: Final = (
+    "(attempt TEXT NOT NULL, number INTEGER NOT NULL, written_at INTEGER NOT NULL DEFAULT (unixepoch()), "
+    "chunk BLOB, PRIMARY KEY (attempt, number))"
+)
+COMMITTED: Final = "committed"
+"""The `attempt` of the row that shows that the chunks of a staging table have been loaded."""
+
+
+class ColumnType(enum.StrEnum):
+    """The declared type of a column. A column of type ANY has none, so SQLite converts none of its values."""
+
+    INTEGER = "INTEGER"
+    REAL = "REAL"
+    TEXT = "TEXT"
+    BLOB = "BLOB"
+    ANY = ""
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """Some rows. `values` has one value for each of `columns`, row after row."""
+
+    columns: tuple[str, ...]
+    values: list[Value]
+
+
+class Staged(msgspec.Struct, frozen=True, array_like=True):
+    """Chunks that are already in a staging table. `attempts` has the number of chunks of each attempt to load."""
+
+    table: str
+    attempts: dict[str, int]
+
+
+class TableLoad(msgspec.Struct, frozen=True, array_like=True):
+    """The target of a load. The table is created with `columns` if it does not exist."""
+
+    table: str
+    columns: dict[str, ColumnType]
+    staged: Staged | None = None
+
+
+def frame(message: TableLoad | Chunk) -> bytes:
+    """Encode a message with its length."""
+    encoded = msgspec.msgpack.encode(message)
+    return len(encoded).to_bytes(LENGTH_BYTES) + encoded
+
+
+def fold(name: str) -> bytes:
+    """Return a key that is equal for identifiers that SQLite treats as equal. SQLite ignores the case of ASCII only."""
+    return name.encode().lower()

@@ -1,0 +1,1 @@
+"""Tables as files, data frames and Arrow streams. Only `options` and `formats` work without the `files` extra."""
