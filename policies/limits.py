@@ -429,6 +429,11 @@ HEALTH_SAMPLES = 32
 HEALTH_SILENCES = 3
 """A replica that was silent so many times in a row is reported to the registry."""
 
+FAN_OUT_DATABASES = 16
+"""The default number of databases in progress. It hides the round trips and leaves capacity for other clients."""
+FAN_OUT_MAX_DATABASES = 256
+"""Each database in progress must be awake, so this stays well below the default capacity of a host."""
+
 assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
 assert PIECE_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= WINDOW_BYTES

@@ -10,32 +10,36 @@ import click
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.router.transfer.line_ends import end_comments
-from raylite.router.transfer.pipes import STDIN, STDOUT, descriptor_of, is_stream
 
 
 class _FileOrDash(click.Path):
     """A file name, where `-` stands for a standard stream and `./-` for a file of that name."""
 
-    def __init__(self, stream: Path, *, exists: bool) -> None:
-        super().__init__(exists=exists, readable=exists, dir_okay=False, path_type=Path)
-        self._stream = stream
+    def __init__(self, *, is_input: bool) -> None:
+        super().__init__(exists=is_input, readable=is_input, dir_okay=False, path_type=Path)
+        self._is_input = is_input
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value != "-":
             return super().convert(value, param, ctx)
+        from raylite.router.transfer.pipes import STDIN, STDOUT
+
+        path, stream = (STDIN, sys.stdin) if self._is_input else (STDOUT, sys.stdout)
         # The descriptor of a stream that was closed at the start belongs to some other file or socket later.
-        if (sys.stdin if self._stream == STDIN else sys.stdout) is None:
-            self.fail(f"{self._stream} is closed", param, ctx)
-        return self._stream
+        if stream is None:
+            self.fail(f"{path} is closed", param, ctx)
+        return path
 
 
-INPUT: Final = _FileOrDash(STDIN, exists=True)
-OUTPUT: Final = _FileOrDash(STDOUT, exists=False)
+INPUT: Final = _FileOrDash(is_input=True)
+OUTPUT: Final = _FileOrDash(is_input=False)
 
 
 def read_sql(path: Path) -> str:
     """Read a UTF-8 script, keeping the line ends within its values. Raise `ParameterError` if that is not possible."""
+    from raylite.router.transfer.line_ends import end_comments
+    from raylite.router.transfer.pipes import descriptor_of, is_stream
+
     try:
         with open(0, "rb", closefd=False) if descriptor_of(path) == 0 else path.open("rb") as file:
             data = file.read(limits.SCRIPT_BYTES + 1)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import click
 
 F = TypeVar("F", bound=Callable[..., Any])
+Definitions = Mapping[str, Mapping[str, str]]
 
 
 class Argument(click.Argument):
@@ -32,14 +33,15 @@ class Command(click.Command):
 
     Args:
         examples: Shell lines, which are printed without wrapping. A line that starts with `#` is a comment.
-        definitions: Definition lists by heading, such as the meaning of each output column.
+        definitions: Definition lists by heading, such as the meaning of each output column. A function is called
+            only when the help is printed.
     """
 
     def __init__(
         self,
         *args: Any,
         examples: Sequence[str],
-        definitions: Mapping[str, Mapping[str, str]] | None = None,
+        definitions: Definitions | Callable[[], Definitions] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
@@ -54,7 +56,8 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the definition lists, then the examples."""
-        for heading, terms in self.definitions.items():
+        definitions = self.definitions() if callable(self.definitions) else self.definitions
+        for heading, terms in definitions.items():
             _write_list(formatter, heading, terms)
         with formatter.section("Examples"):
             for line in self.examples:
@@ -66,17 +69,21 @@ class Group(Command, click.Group):
     """A group that lists its commands by task, with summaries that are never shortened.
 
     Args:
-        sections: The names of the commands under each heading. Without sections, the commands are listed in the order
-            of their definition.
+        sections: The commands under each heading. Without sections, the commands are listed in the order of their
+            definition.
     """
 
     command_class = Command
 
     def __init__(
-        self, *args: Any, sections: Mapping[str, Sequence[str]] | None = None, **kwargs: Any
+        self, *args: Any, sections: Mapping[str, Sequence[click.Command]] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._sections = sections
+        self._sections: dict[str, list[str]] = {}
+        for heading, commands in (sections or {}).items():
+            self._sections[heading] = [str(command.name) for command in commands]
+            for command in commands:
+                self.add_command(command)
 
     @property
     def sections(self) -> Mapping[str, Sequence[str]]:

@@ -17,6 +17,7 @@ from raylite.actors.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.status import Tally
 from raylite.router.cli.indexes import helping
+from raylite.router.cli.wording import MEASURES
 from raylite.router.client import api
 from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, running_actors
@@ -24,7 +25,6 @@ from raylite.router.client.sync import Database
 from raylite.router.dbapi.cursor import without_values
 
 _SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
-MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
 
 
 class Insight(Tally):

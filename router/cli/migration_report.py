@@ -12,7 +12,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from raylite.router.cli import migrations, output
 from raylite.router.cli.migration_rollout import Outcome, roll_out
-from raylite.router.cli.progress import console
+from raylite.router.cli.progress import console, problems
 from raylite.router.cli.wording import counted
 from raylite.router.client.background import background
 from raylite.router.client.matching import blocking, count_matches
@@ -38,10 +38,10 @@ def _collect(results: Iterable[Outcome], total: int, *, apply: bool) -> list[Out
     """Wait for all outcomes. Standard error shows a bar on a terminal, and otherwise a line for each database."""
     outcomes: list[Outcome] = []
     warned: set[str] = set()
-    failed, is_terminal = 0, output.problems.is_terminal
+    failed, is_terminal = 0, problems.is_terminal
     title = "Migrating" if apply else "Checking"
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=output.problems, transient=True, disable=not is_terminal) as progress:
+    with Progress(*columns, console=problems, transient=True, disable=not is_terminal) as progress:
         task = progress.add_task(title, total=total)
         try:
             for outcome in results:

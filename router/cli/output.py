@@ -3,36 +3,18 @@
 from __future__ import annotations
 
 import base64
-import time
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
-from types import MappingProxyType
+from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 import msgspec
-from rich.console import Console, Group, RenderableType
-from rich.filesize import decimal
-from rich.table import Column, Table
 from rich.text import Text
 
-from raylite.actors.cluster.nodes import Home
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import format_setting
 from raylite.policies.errors import Error
-from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.status import ActorStatus, UnderWay
-from raylite.router.cli.cluster import Recovered, RecoveredDatabase
-from raylite.router.cli.insights import Insight
-from raylite.router.cli.progress import console
-from raylite.router.cli.results import ResultTable
-from raylite.router.cli.session import Executed, SystemStatus
-from raylite.router.cli.wording import counted, fault_tolerance, not_responding, printable, runs_in
-from raylite.router.client.database import DatabaseInfo, info_of, running_actors
+from raylite.router.cli.escaping import escape, escape_json, escape_message
+from raylite.router.cli.progress import console, problems
+from raylite.router.cli.rendering import render
 from raylite.router.client.moments import bookmark_in, describe
 
-_SHOWN = 200
-"""Characters of a statement in a table."""
 _LABELS: Final = {
     "asleep": "hibernating",
     "ended": "stopped",
@@ -46,20 +28,13 @@ _LABELS: Final = {
     "upload": "upload to cold storage",
 }
 """What people see instead of the JSON keys that do not explain themselves."""
-ACTOR_COLUMNS: Final = {
-    "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
-    "lag (ms)": "The time from the commit of a replica's newest entry until the replica could serve that entry.",
-    "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
-    "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
-}
-"""The columns of `actors` that `--help` explains."""
-_LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
-problems = Console(stderr=True, markup=False, emoji=False)
 
 
 def problem(error: Error) -> None:
     """An error, on standard error."""
-    problems.print(Text(type(error).__name__, "bold red") + Text(f": {error}", ""))
+    problems.print(
+        Text(type(error).__name__, "bold red") + Text(f": {escape_message(str(error))}", ""), soft_wrap=True
+    )
 
 
 def note(text: str) -> None:
@@ -76,17 +51,19 @@ def understood_time(moment: str | None) -> None:
 def show(facts: dict[str, object], *, as_json: bool) -> None:
     """A few named facts."""
     if as_json:
-        _json(facts)
+        print_json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{_label(name)}: {_in_words(value)}", highlight=False, soft_wrap=True)
+        console.print(f"{label(name)}: {escape(in_words(value))}", highlight=False, soft_wrap=True)
 
 
-def _label(key: str) -> str:
+def label(key: str) -> str:
+    """Return the heading that people see for a JSON key."""
     return _LABELS.get(key, key.replace("_", " "))
 
 
-def _in_words(value: object) -> str:
+def in_words(value: object) -> str:
+    """Return a fact as people see it."""
     match value:
         case None:
             return ""
@@ -101,273 +78,26 @@ def _in_words(value: object) -> str:
 def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
     """Names under a heading, one a line."""
     if as_json:
-        _json({what: list(found)})
+        print_json({what: list(found)})
         return
-    console.print(f"{_label(what)}: {'' if found else 'none'}", highlight=False)
+    console.print(f"{label(what)}: {'' if found else 'none'}", highlight=False)
     for one in found:
-        console.print(f"  {one}", highlight=False)
-
-
-def databases(
-    entries: Sequence[DatabaseEntry],
-    *,
-    as_json: bool,
-    detailed: bool = False,
-    empty: str = "There are no databases. Run `raylite create NAME` to create one.",
-) -> None:
-    """Print one row for each database. In JSON, only `detailed` rows say where the database runs."""
-    rows: list[dict[str, object]] = []
-    for one in map(info_of, entries):
-        row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
-        if not as_json:
-            row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
-            row["runs_in"] = runs_in(one.host, asleep=one.asleep)
-        else:
-            row |= {"replicas": list(one.replicas), "asleep": one.asleep}
-            if detailed:
-                row |= {"placement": one.placement, "host": one.host, "on_demand": list(one.on_demand)}
-        rows.append(row)
-    if as_json or not rows:
-        table(rows, as_json=as_json, empty=empty)
-        return
-    # Names must stay whole, because the next page starts after one.
-    shown = Table(
-        *(Column(_label(key), overflow="fold") for key in rows[0]),
-        box=None,
-        pad_edge=False,
-        padding=(0, 1, 0, 0),
-    )
-    for row in rows:
-        shown.add_row(*map(_in_words, row.values()))
-    console.print(shown)
-    if any(one.on_demand for one in entries):
-        console.print("* The replica starts at the first session read in its region.", highlight=False)
-
-
-def info(found: DatabaseInfo, *, as_json: bool) -> None:
-    """One database, and its actors."""
-    if as_json:
-        _json(msgspec.to_builtins(found))
-        return
-    size = "".join([f", {decimal(one.database_bytes)}" for one in found.actors if one.database_bytes])
-    console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}", highlight=False)
-    if found.fork is not None:
-        console.print(
-            f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}",
-            highlight=False,
-            soft_wrap=True,
-        )
-    if found.placement != "auto":
-        console.print(f"Placement: {found.placement}", highlight=False)
-    if found.asleep:
-        console.print("The database is hibernating. The next query wakes it.")
-        return
-    if found.host:
-        console.print(f"The primary runs in {found.host}.", highlight=False)
-    if found.on_demand:
-        regions = ", ".join(found.on_demand)
-        console.print(f"Replicas that start at the first session read: {regions}", highlight=False)
-    console.print(actors(found.actors))
-    answering = {one.actor for one in found.actors}
-    for one in running_actors(found):
-        if one not in answering:
-            console.print(not_responding(one), style="red")
-
-
-def insights(found: Sequence[Insight], *, as_json: bool) -> None:
-    """One line a text, and below it what it scans, and an index that would help."""
-    if as_json:
-        _json(found)
-        return
-    measures = ("runs", "mean\n(ms)", "slowest\n(ms)", "rows\nread", "rows\nwritten")
-    shown = Table("query", *[Column(name, justify="right") for name in measures])
-    for one in found:
-        text = Text("\n").join(
-            [
-                Text(printable(one.text)[:_SHOWN]),
-                *[Text(f"Query plan: {printable(scan)}", "yellow") for scan in one.scans],
-                *([Text(f"Suggested index: {printable(one.index)}", "green")] if one.index else []),
-            ]
-        )
-        figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
-        shown.add_row(text, *figures, f"{one.rows_read:,}", f"{one.rows_written:,}")
-    console.print(shown)
-
-
-def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
-    """One line each."""
-    rows = [
-        {
-            "id": f"{one.number:x}" if one.number else "",
-            "seconds": round(one.seconds, 1),
-            "actor": one.actor,
-            "sql": one.sql if as_json else printable(one.sql)[:_SHOWN],
-        }
-        for one in found
-    ]
-    table(rows, as_json=as_json, empty="No queries are running.")
-
-
-def system(found: SystemStatus, *, as_json: bool) -> None:
-    """What is wrong, all actors, and what may be lost."""
-    if as_json:
-        _json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
-        return
-    for actor in found.missing:
-        console.print(not_responding(actor), style="bold red", highlight=False)
-    console.print(actors(found.actors, found.homes, console.width))
-    if hosts := [one for one in found.actors if one.role == "host"]:
-        guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
-        console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}", highlight=False)
-    if found.hosted:
-        console.print(f"Databases in hosts (not listed above): {found.hosted:,}", highlight=False)
-    if found.asleep:
-        console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
-    if found.settings:
-        changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
-        console.print(f"Changed settings: {changed}", highlight=False)
-    console.print(fault_tolerance(found.tolerated_nodes), highlight=False)
-    if found.crowded:
-        console.print(
-            "Some databases have several followers on one node, although other nodes are available. "
-            "Run `raylite rebalance` to spread the followers."
-        )
-
-
-def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
-    """Which follower came, by database."""
-    rows = [{"database": name, "follower": one} for name, one in found.items()]
-    table(rows, as_json=as_json, empty="No followers needed to be moved.")
-
-
-def recovered(found: Recovered, *, as_json: bool) -> None:
-    """Up to where each database was rebuilt, and what cold storage has besides."""
-    if as_json:
-        _json(msgspec.to_builtins(found))
-        return
-    for one in found.databases:
-        console.print(str(one), highlight=False, soft_wrap=True)
-    console.print(_LATER_WRITES_LOST)
-    for unnamed in found.unnamed:
-        console.print(
-            f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
-            "Its data remains in cold storage.",
-            highlight=False,
-        )
-
-
-def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
-    """Up to where one database was, in a system that runs."""
-    one = RecoveredDatabase.of(found)
-    if as_json:
-        _json(msgspec.to_builtins(one))
-        return
-    console.print(str(one), highlight=False, soft_wrap=True)
-    console.print(_LATER_WRITES_LOST)
-
-
-def actors(
-    statuses: Sequence[ActorStatus], homes: Mapping[str, Home] = MappingProxyType({}), width: int = 80
-) -> RenderableType:
-    """What is wrong, in whole sentences, and all actors, one line each in 80 columns unless names are long.
-
-    `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
-    the size of each primary's database.
-    """
-    is_wide = bool(homes) and width >= _WIDE
-    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMNS]
-    names = ("actor", "region", "pid", "state", *explained, *(_MORE if is_wide else ()))
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
-    for name in names:
-        table.add_column(name, overflow="fold", no_wrap=name != "actor")
-    for one in statuses:
-        state = counted(one.databases, "guest") if one.role == "host" else one.state
-        cells = [
-            one.actor, one.region, str(one.pid), state, _short(one.bookmark),
-            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
-            f"{one.answering}/{one.needed}" if one.needed else "",
-        ]  # fmt: skip
-        home = homes.get(one.actor)
-        if is_wide:
-            since = timedelta(seconds=round(time.time() - home.since)) if home else ""
-            size = decimal(one.database_bytes) if one.database_bytes else ""
-            cells += [home.node if home else "", str(since), size]
-        table.add_row(*cells)
-    trouble = [f"{one.actor}: {printable(problem)}" for one in statuses for problem in one.problems]
-    return Group(*(Text(line, style="red") for line in trouble), table)
-
-
-_MORE = ("node", "uptime", "size")
-_WIDE = 110
-_PRECISE_LAG_MS = 1000
-"""A longer lag is shown without decimals, so that the table fits 80 columns."""
-
-
-def _lag(milliseconds: float | None) -> str:
-    if milliseconds is None:
-        return ""
-    return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"
-
-
-def _short(bookmark: str) -> str:
-    if not bookmark:
-        return ""
-    place = Bookmark.parse(bookmark)
-    return f"{place.epoch}.{place.sequence}"
-
-
-def executed(found: Executed, *, as_json: bool) -> None:
-    """The rows of each statement that has any, a line of what was done, and a session's bookmark."""
-    if as_json:
-        _json([_result(one, found.bookmark) for one in found.tables])
-        return
-    for one in found.tables:
-        if one.rows:
-            _print_table(one.columns, one.rows)
-    if found.tables:
-        changes = sum(one.result.meta.changes for one in found.tables)
-        meta = found.tables[-1].result.meta
-        done = f"{counted(len(found.tables), 'statement')}, {counted(changes, 'row')} changed"
-        console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})", highlight=False)
-    if found.bookmark:
-        console.print(f"bookmark: {found.bookmark}", highlight=False, soft_wrap=True)
-
-
-def _result(one: ResultTable, bookmark: str) -> dict[str, object]:
-    """D1's form of a result; a session's bookmark goes beside it."""
-    shown: dict[str, object] = {
-        "results": one.result.results,
-        "success": True,
-        "meta": msgspec.to_builtins(one.result.meta),
-    }
-    if len(set(one.columns)) < len(one.columns):
-        shown |= {"columns": one.columns, "rows": one.rows}
-        note(
-            'Warning: some columns share a name, so "results" holds only the last of them. '
-            'Use "columns" and "rows" to get every column.'
-        )
-    return shown | ({"bookmark": bookmark} if bookmark else {})
+        console.print(f"  {escape(one)}", highlight=False)
 
 
 def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
     """Print rows that all have the same columns. Without rows, people see the sentence `empty` instead of a table."""
     if as_json:
-        _json(rows)
+        print_json(rows)
     elif rows:
-        _print_table(map(_label, rows[0]), (row.values() for row in rows))
+        render(
+            [label(key) for key in rows[0]], ([*map(in_words, row.values())] for row in rows), console.file
+        )
     else:
         console.print(empty, highlight=False)
 
 
-def _print_table(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
-    shown = Table()
-    for name in columns:
-        shown.add_column(str(name))
-    for row in rows:
-        shown.add_row(*map(_in_words, row))
-    console.print(shown)
-
-
-def _json(value: object) -> None:
+def print_json(value: object) -> None:
+    """Print an indented JSON document. Blobs are in base64."""
     encoded = msgspec.json.encode(value, enc_hook=lambda blob: base64.b64encode(blob).decode())
-    print(msgspec.json.format(encoded, indent=2).decode(), file=console.file)
+    print(escape_json(msgspec.json.format(encoded, indent=2).decode()), file=console.file)

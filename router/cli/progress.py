@@ -1,4 +1,4 @@
-"""Progress on standard error, for whatever takes longer than a second; nothing when that is no terminal.
+"""The consoles of standard output and standard error, and progress displays, which appear only in a terminal.
 
 Standard output is for what a command prints, and nothing else: Ray prints to it what happens in the cluster.
 """
@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, redirect_stdout
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from rich.console import Console
+from rich.console import Console, ConsoleDimensions
 from rich.progress import (
     BarColumn,
     DownloadColumn,
@@ -20,16 +20,43 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
-from raylite.router.transfer.moving import Step
+from raylite.router.cli.escaping import escape_message
 
-_stderr = Console(stderr=True, markup=False, emoji=False)
+if TYPE_CHECKING:
+    from rich.text import Text
+
+    from raylite.router.transfer.moving import Step
+
+_PIPE_WIDTH: Final = 1 << 20
+
+
+class _DataConsole(Console):
+    """A console that prints strings as plain text, and neither wraps nor shortens them in a pipe.
+
+    A `Text` bypasses the escaping, so escape its content when you create it.
+    """
+
+    def __init__(self, *, stderr: bool) -> None:
+        super().__init__(stderr=stderr, markup=False, emoji=False, highlight=False)
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        return super().render_str(escape_message(text), **options)
+
+    @property  # type: ignore[misc] # the size is never set
+    def size(self) -> ConsoleDimensions:
+        size = super().size
+        return size if self.is_terminal else size._replace(width=_PIPE_WIDTH)
+
+
+console: Final = _DataConsole(stderr=False)
+problems: Final = _DataConsole(stderr=True)
 
 
 @contextmanager
 def steps(title: str) -> Generator[Callable[[str], None]]:
     """A line that says which step is under way and for how long; the given function names the next step."""
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
-    with Progress(*columns, console=_stderr, transient=True, disable=not _stderr.is_terminal) as progress:
+    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
         task = progress.add_task(title, total=None)
         yield lambda step: progress.update(task, description=f"{title}: {step}")
 
@@ -44,7 +71,7 @@ def moving(title: str) -> Generator[Callable[[Step], None]]:
         DownloadColumn(),
         TimeElapsedColumn(),
     )
-    with Progress(*columns, console=_stderr, transient=True, disable=not _stderr.is_terminal) as progress:
+    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
         task = progress.add_task(title, total=None)
 
         def tell(step: Step) -> None:
@@ -52,10 +79,6 @@ def moving(title: str) -> Generator[Callable[[Step], None]]:
             progress.update(task, description=name, completed=step.done, total=step.total or None)
 
         yield tell
-
-
-console: Final = Console(markup=False, emoji=False)
-"""Data is printed as it is: brackets in it are no styles."""
 
 
 @contextmanager

@@ -5,6 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 UNCOUNTED_READS: Final = "In-process reads (a client reading a replica on its own node) are not counted."
+ACTOR_COLUMNS: Final = {
+    "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
+    "lag (ms)": "The time from the commit of a replica's newest entry until the replica could serve that entry.",
+    "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
+    "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
+}
+"""The columns of the table of actors that `--help` explains."""
+MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
+"""The measures by which insights can be ranked."""
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from raylite.policies.errors import BookmarkError, ConstraintError
 from raylite.policies.query import Mode, Statement
-from raylite.router.cli import simulate
+from raylite.router.cli.commands import simulate
 from raylite.router.cli.main import main
 from raylite.router.client.background import background
 

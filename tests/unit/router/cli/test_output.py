@@ -13,19 +13,11 @@ from rich.console import Console
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, UnderWay
-from raylite.router.cli.output import (
-    ACTOR_COLUMNS,
-    actors,
-    databases,
-    problem,
-    queries,
-    replaced,
-    show,
-    system,
-    table,
-)
+from raylite.router.cli.output import problem, show, table
 from raylite.router.cli.progress import kept_from_others
+from raylite.router.cli.reports import actors, databases, queries, replaced, system
 from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.wording import ACTOR_COLUMNS
 
 PLACE = str(Bookmark(12, 34_567, b"four", bytes(12)))
 STATUSES = [

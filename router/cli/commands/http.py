@@ -4,20 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
 from raylite.policies.tokens import Scope, Token
 from raylite.router.cli import output
-from raylite.router.cli.commands import UNKNOWN_REGIONS, data_option, json_option
+from raylite.router.cli.commands.common import (
+    UNKNOWN_REGIONS,
+    data_option,
+    joined,
+    json_option,
+)
 from raylite.router.cli.help import Command, Group, argument
 from raylite.router.cli.progress import steps
-from raylite.router.cli.session import CliSession
-from raylite.router.client.background import background
 from raylite.router.client.moments import as_text
-from raylite.router.gateway import gateway, tokens
+
+if TYPE_CHECKING:
+    from raylite.actors.cluster.gateways import Listen
 
 _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
@@ -98,10 +103,14 @@ def serve(
     The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
     running in the background after the command exits. Requests need a token from `raylite token create`.
     """
+    from raylite.actors.cluster.gateways import Listen
+    from raylite.router.client.background import background
+    from raylite.router.gateway import gateway
+
     if bool(certificate) != bool(private_key):
         raise click.UsageError("--tls-cert and --tls-key must be used together.")
     listen = Listen(host, port, region, certificate or "", private_key or "", insecure, rate)
-    with CliSession.joined(data_dir):
+    with joined(data_dir):
         if stop:
             ended = background.run(gateway.stop(port, every_node=every_node))
             output.names("ended", ended, as_json=as_json)
@@ -111,6 +120,9 @@ def serve(
 
 def serve_at(listen: Listen, *, every_node: bool = False) -> list[str]:
     """The URLs where it is served then; this process must have joined the system."""
+    from raylite.router.client.background import background
+    from raylite.router.gateway import gateway
+
     with steps(f"Starting the HTTP API on port {listen.port}"):
         return background.run(gateway.serve(listen, every_node=every_node))
 
@@ -165,7 +177,10 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
     Save the printed token. raylite stores only a hash of the token and cannot show it again.
     """
-    with CliSession.joined(data_dir):
+    from raylite.router.client.background import background
+    from raylite.router.gateway import tokens
+
+    with joined(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
         output.show(_facts(made, {made.database_id: database}) | {"token": text}, as_json=as_json)
 
@@ -175,7 +190,10 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
-    with CliSession.joined(data_dir):
+    from raylite.router.client.background import background
+    from raylite.router.gateway import tokens
+
+    with joined(data_dir):
         found = background.run(tokens.all_tokens())
         names = background.run(tokens.database_names(found))
         output.table([_facts(one, names) for one in found], as_json=as_json, empty="There are no tokens.")
@@ -191,7 +209,10 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
     HTTP gateways start to reject a revoked token within about 2 seconds. A gateway that cannot reach the registry (the
     actor that stores the tokens) keeps accepting the token until the gateway reconnects.
     """
-    with CliSession.joined(data_dir):
+    from raylite.router.client.background import background
+    from raylite.router.gateway import tokens
+
+    with joined(data_dir):
         background.run(tokens.revoke(name))
         output.show({"revoked": name}, as_json=as_json)
 

@@ -1,4 +1,4 @@
-"""The commands that create and list databases, and choose where they run."""
+"""The commands that create, list, place and delete databases."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS
 from raylite.policies.replication import Replication
 from raylite.router.cli import output
-from raylite.router.cli.commands import UNKNOWN_REGIONS, data_option, database_argument, json_option
+from raylite.router.cli.commands.common import (
+    UNKNOWN_REGIONS,
+    data_option,
+    database_argument,
+    joined,
+    json_option,
+    pattern_argument,
+)
 from raylite.router.cli.help import Command, argument
-from raylite.router.cli.session import CliSession
-from raylite.router.cli.wording import runs_in
+from raylite.router.cli.wording import ACTOR_COLUMNS, runs_in
 
 TABLE_ROWS: Final = 100
 """Databases that `raylite list` shows to people by default."""
-
-pattern_argument = argument(
-    "pattern",
-    "Show only the databases whose names match. `*` matches any characters, `?` one character, and `[a-c]` one of a "
-    "set. Quote the pattern, so that the shell does not expand it.",
-    default="",
-)
 
 
 @click.command(
@@ -69,9 +68,11 @@ def create(
     name: str, location: str, replication: str, mode: str, data_dir: Path | None, as_json: bool
 ) -> None:
     """Create an empty database."""
-    with CliSession.joined(data_dir) as session:
+    from raylite.router.cli import reports
+
+    with joined(data_dir) as session:
         entry = session.create(name, location, replication, mode)
-        output.databases([entry], as_json=as_json)
+        reports.databases([entry], as_json=as_json)
     for region in Replication.parse(replication).unmet(entry.replicas):
         output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 
@@ -114,21 +115,39 @@ def list_(
     With --json and a pattern, --limit, --after or --awake, each object also has the keys "placement", "host" and
     "on_demand". Use the pattern '*' to get these keys for all databases.
     """
+    from raylite.router.cli import reports
+
     is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else TABLE_ROWS)
-    with CliSession.joined(data_dir) as session:
+    with joined(data_dir) as session:
         page = session.page(
             pattern, shown and shown + 1, after, awake=awake
         )  # the extra one shows that more follow
         entries = page.entries[:shown]
         if is_filtered or limit:
-            output.databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
+            reports.databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
         else:
-            output.databases(entries, as_json=as_json)
+            reports.databases(entries, as_json=as_json)
     if len(page.entries) > len(entries):
         output.note(
             f"Showing {len(entries):,} of {page.total:,} databases. For the next page, use --after {entries[-1].name}"
         )
+
+
+@click.command(cls=Command, definitions={"Columns": ACTOR_COLUMNS}, examples=["raylite info shop"])
+@database_argument
+@data_option
+@json_option
+def info(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Show a database's regions, size and replication lag.
+
+    The output says where the database runs, and has one row for the primary and one for each running replica. The
+    command does not wake a hibernating database.
+    """
+    from raylite.router.cli import reports
+
+    with joined(data_dir) as session:
+        reports.info(session.info(name), as_json=as_json)
 
 
 @click.command(
@@ -159,7 +178,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
     An awake database moves in the background, so the output can still show its previous location. Queries wait briefly
     during the move. The command does not wake a hibernating database.
     """
-    with CliSession.joined(data_dir) as session:
+    with joined(data_dir) as session:
         if mode is not None:
             session.set_placement(name, mode)
         found = session.info(name)
@@ -169,3 +188,44 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
         else:
             facts["runs_in"] = runs_in(found.host, asleep=found.asleep)
         output.show(facts, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
+@database_argument
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@data_option
+@json_option
+def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
+    """Delete a database and all its data.
+
+    If cold storage is on, `raylite undelete` can bring the database back until the retention period (30 days by
+    default) has passed.
+    """
+    if not yes:
+        click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
+    with joined(data_dir) as session:
+        session.delete(name)
+        output.show({"deleted": name}, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
+@argument("name", "The name or id of the deleted database.")
+@click.option(
+    "--as",
+    "new_name",
+    default="",
+    metavar="NEW",
+    help="Bring the database back under this name. Required if another database now has the original name.",
+)
+@data_option
+@json_option
+def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Bring back a deleted database from cold storage.
+
+    The database returns with the data that it had when it was deleted, and gets a new id. Cold storage keeps a
+    deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
+    """
+    from raylite.router.cli import reports
+
+    with joined(data_dir) as session:
+        reports.databases([session.undelete(name, new_name)], as_json=as_json)

@@ -10,11 +10,13 @@ from typing import Final
 import click
 
 from raylite.router.cli import output
-from raylite.router.cli.commands import json_option
+from raylite.router.cli.commands.common import (
+    json_option,
+)
 from raylite.router.cli.help import Command
 from raylite.router.cli.progress import steps
 
-_SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
+_SOURCE_ROOT: Final = Path(__file__).resolve().parents[3]
 
 
 @click.command(

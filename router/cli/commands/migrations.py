@@ -7,12 +7,14 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli import migration_report, output
-from raylite.router.cli import migrations as files
-from raylite.router.cli.commands import data_option, json_option
+from raylite.policies import limits
+from raylite.router.cli import output
+from raylite.router.cli.commands.common import (
+    data_option,
+    joined,
+    json_option,
+)
 from raylite.router.cli.help import Group, argument
-from raylite.router.cli.session import CliSession
-from raylite.router.client.matching import CONCURRENCY, MAX_CONCURRENCY, is_pattern
 
 target_argument = argument(
     "name",
@@ -20,8 +22,8 @@ target_argument = argument(
 )
 parallel_option = click.option(
     "--parallel",
-    type=click.IntRange(1, MAX_CONCURRENCY),
-    default=CONCURRENCY,
+    type=click.IntRange(1, limits.FAN_OUT_MAX_DATABASES),
+    default=limits.FAN_OUT_DATABASES,
     show_default=True,
     metavar="N",
     help="With a pattern, the number of databases to work on at the same time.",
@@ -65,6 +67,8 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
     the database.
     """
+    from raylite.router.cli import migrations as files
+
     path = files.create(folder, message, datetime.now(UTC))
     output.show({"database": name, "created": str(path)}, as_json=as_json)
 
@@ -83,7 +87,10 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
-    with CliSession.joined(data_dir) as session:
+    from raylite.router.cli import migration_report
+    from raylite.router.client.matching import is_pattern
+
+    with joined(data_dir) as session:
         if is_pattern(name):
             migration_report.run(name, folder, parallel, apply=False, as_json=as_json)
             return
@@ -112,7 +119,10 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
-    with CliSession.joined(data_dir) as session:
+    from raylite.router.cli import migration_report
+    from raylite.router.client.matching import is_pattern
+
+    with joined(data_dir) as session:
         if is_pattern(name):
             migration_report.run(name, folder, parallel, apply=True, as_json=as_json)
         else:

@@ -1,0 +1,83 @@
+"""The options, arguments and exit statuses that several commands share."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raylite.router.cli.help import argument
+from raylite.router.client.moments import CLOCK_SKEW_SECONDS
+
+if TYPE_CHECKING:
+    from raylite.router.cli.session import CliSession
+
+FAILED: Final = 1
+REFUSED: Final = 3
+
+TIME_FORMAT: Final = (
+    "Give a time in ISO 8601 format (2026-01-31T12:00:00Z) or as seconds since 1970. "
+    "A time without a zone is read as UTC. "
+    f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
+)
+UNKNOWN_REGIONS: Final = (
+    "An unknown region is an error if raylite simulates its regions on one machine. "
+    "Otherwise it causes only a warning, because a node in that region may join later."
+)
+
+database_argument = argument("name", "The name of the database.")
+pattern_argument = argument(
+    "pattern",
+    "Show only the databases whose names match. `*` matches any characters, `?` one character, and `[a-c]` one of a "
+    "set. Quote the pattern, so that the shell does not expand it.",
+    default="",
+)
+data_option = click.option(
+    "--data",
+    "data_dir",
+    type=click.Path(path_type=Path),
+    default=None,
+    metavar="DIR",
+    help="The data directory.  [default: $RAYLITE_DATA, or ~/.raylite]",
+)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+region_option = click.option(
+    "--region",
+    default=None,
+    metavar="REGION",
+    help=f"Connect as a client in this region, which determines the nearest replica. {UNKNOWN_REGIONS}  "
+    "[default: this node's region]",
+)
+create_option = click.option(
+    "--create/--no-create",
+    "create_it",
+    default=True,
+    show_default=True,
+    help="Whether to create the database if it does not exist.",
+)
+regions_option = click.option(
+    "--regions",
+    default="",
+    metavar="REGIONS",
+    help="Simulate these regions on this machine, as a comma-separated list of names.  "
+    "[default: enam,weur,apac; if RAY_ADDRESS is set, the nodes' own region labels are used instead]",
+)
+wan_option = click.option(
+    "--wan", is_flag=True, help="Add realistic network delays between the simulated regions."
+)
+recovered_retention_option = click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="Days of history to keep for time travel. raylite deletes older history from cold storage. "
+    "If you previously ran raylite with a longer retention, give that value again here.  [default: 30]",
+)
+
+
+def joined(data_dir: Path | None) -> AbstractContextManager[CliSession]:
+    """Join the running system of a data directory for the duration of a `with` block."""
+    from raylite.router.cli.session import CliSession
+
+    return CliSession.joined(data_dir)

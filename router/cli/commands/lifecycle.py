@@ -1,0 +1,193 @@
+"""The commands that start and stop raylite."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import cast
+
+import click
+
+from raylite.policies import limits
+from raylite.policies.config import PLACEMENTS, Config
+from raylite.router.cli import output
+from raylite.router.cli.commands.common import (
+    data_option,
+    joined,
+    json_option,
+    regions_option,
+    wan_option,
+)
+from raylite.router.cli.commands.http import serve_at
+from raylite.router.cli.files import INPUT
+from raylite.router.cli.help import Command
+from raylite.router.cli.settings import parse_overrides
+from raylite.router.cli.wording import counted
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite up",
+        "raylite up --regions enam,weur --wan --http 8787",
+        "raylite up --set query_seconds=120 --set sqlite_heap_bytes=2GiB",
+        "raylite up --placement shared",
+        "# Use an existing Ray cluster",
+        "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
+    ],
+)
+@regions_option
+@wan_option
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The location of cold storage, which holds snapshots and logs for time travel and recovery. "
+    "Give a folder that every node can access, or an s3://, gs:// or az:// URL. `off` disables cold storage.  "
+    "[default: the previous setting, or the folder `cold` in the data directory]",
+)
+@click.option(
+    "--hibernate",
+    default=limits.HIBERNATE_SECONDS,
+    show_default=True,
+    metavar="SECONDS",
+    help="Stop a database's processes after this many seconds without a query. "
+    "The next query wakes the database. With 0, only a full host hibernates databases.",
+)
+@click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="Days of history to keep for time travel and undelete.  [default: the previous setting, or 30]",
+)
+@click.option(
+    "--placement",
+    "mode",
+    type=click.Choice(PLACEMENTS),
+    help="Where databases run: `dedicated` in their own actors, `shared` in hosts, or `auto` in either. "
+    "See `raylite placement`.  [default: the previous setting, or auto]",
+)
+@click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help=f"Change a setting, for this and later starts. Repeat the option to change several. Times are in seconds, "
+    f"and sizes may end in KiB, MiB or GiB. The settings are {', '.join(Config.__struct_fields__)}.",
+)
+@click.option(
+    "--http",
+    "port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
+)
+@data_option
+@json_option
+def up(
+    regions: str,
+    wan: bool,
+    cold: str,
+    hibernate: float,
+    retention: float,
+    mode: str | None,
+    assignments: tuple[str, ...],
+    port: int | None,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Start raylite in the background.
+
+    The command starts its own Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
+    raylite runs on the Ray cluster at that address instead. Existing databases in the data directory are opened again.
+
+    The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
+    Ray's dashboard URL and authentication token.
+
+    If raylite is already running, the command does not change raylite's settings, and fails if --set or
+    --placement asks for a different value. --http still starts the HTTP API.
+    """
+    from raylite.actors.cluster.gateways import Listen
+    from raylite.router.cli import cluster
+
+    overrides = parse_overrides(assignments, mode)
+    found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan, overrides=overrides)
+    if port is not None:
+        with joined(data_dir):
+            found["http"] = serve_at(Listen("127.0.0.1", port, ""))[0]
+    if not as_json and not found["started"]:
+        found["started"] = "no (raylite is already running and keeps its settings)"
+    output.show(found, as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    examples=["raylite down", "# On your own Ray cluster", "RAY_ADDRESS=auto raylite down && ray stop"],
+)
+@data_option
+@json_option
+def down(data_dir: Path | None, as_json: bool) -> None:
+    """Stop raylite and keep all data.
+
+    The command uploads all acknowledged writes to cold storage. It then stops the processes that `raylite up` started.
+    If the upload fails, the processes are still stopped and the exit status is 1. Writes that were not uploaded remain
+    in the data directory, and raylite uploads them after its next start.
+
+    If you started the Ray cluster yourself, the command only uploads the latest writes to cold storage. raylite keeps
+    running until you stop Ray.
+    """
+    from raylite.router.cli import cluster
+
+    found = cluster.down(data_dir)
+    if not as_json:
+        found["ended"] = counted(len(cast("list[int]", found["ended"])), "process", "processes")
+    output.show(found, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite demo", "raylite demo --wan --seconds 20"])
+@click.option(
+    "--file",
+    "path",
+    type=INPUT,
+    help="A file of SQL to load instead of the sample data, or - for standard input. "
+    "The path may be a pipe or a symbolic link.",
+)
+@click.option(
+    "--regions",
+    default="enam,weur,apac",
+    show_default=True,
+    metavar="REGIONS",
+    help="Simulate these regions on this machine, as a comma-separated list of names.",
+)
+@wan_option
+@click.option(
+    "--seconds",
+    default=6.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How many seconds the demo's clients spend writing and reading.",
+)
+@click.option(
+    "--data",
+    "data_dir",
+    type=click.Path(path_type=Path),
+    default=None,
+    metavar="DIR",
+    help="Keep the demo's data in this directory.  [default: a temporary directory]",
+)
+@json_option
+def demo(
+    path: Path | None, regions: str, wan: bool, seconds: float, data_dir: Path | None, as_json: bool
+) -> None:
+    """Run a multi-region consistency demo.
+
+    The demo starts a temporary local cluster and loads sample data. Clients in every region then write rows. Each new
+    row is read immediately in three ways: in the writer's session, from another region with the writer's bookmark, and
+    from another region without a bookmark. Only the third read is allowed to be stale.
+
+    At the end, the demo checks that the primary and all replicas hold intact and identical data. The exit status is 1
+    if a check fails.
+    """
+    from raylite.router.cli.demo import run as run_demo
+
+    sys.exit(run_demo(path, regions.split(","), wan=wan, seconds=seconds, data_dir=data_dir, as_json=as_json))

@@ -1,0 +1,217 @@
+"""The commands that show load, problems and running queries."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import click
+
+from raylite.router.cli.commands.common import (
+    data_option,
+    database_argument,
+    joined,
+    json_option,
+    pattern_argument,
+)
+from raylite.router.cli.help import Command, argument
+from raylite.router.cli.wording import ACTOR_COLUMNS, MEASURES
+
+
+@click.command(
+    cls=Command,
+    definitions={"Columns": ACTOR_COLUMNS},
+    examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
+)
+@argument("name", "Show only this database's primary and replicas, as `raylite info` does.", default="")
+@data_option
+@json_option
+def status(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Show raylite's problems, actors and fault tolerance.
+
+    The fault tolerance is the number of nodes that can be lost without losing committed data. In a wide terminal, the
+    table of actors has extra columns for node, uptime and database size.
+
+    A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
+    number, their total sizes, and their worst lag and quorum.
+
+    The exit status is 1 if an actor does not respond or reports a problem.
+    """
+    from raylite.router.cli import reports
+    from raylite.router.client.database import running_actors
+
+    with joined(data_dir) as session:
+        if name:
+            info = session.info(name)
+            reports.info(info, as_json=as_json)
+            is_well = sum(not one.problems for one in info.actors) == len(running_actors(info))
+        else:
+            found = session.system()
+            reports.system(found, as_json=as_json)
+            is_well = found.is_well
+    if not is_well:
+        raise SystemExit(1)
+
+
+def _load_columns() -> dict[str, dict[str, str]]:
+    from raylite.router.cli.top import LOAD_COLUMNS
+
+    return {"Columns": LOAD_COLUMNS}
+
+
+@click.command(
+    cls=Command,
+    definitions=_load_columns,
+    examples=["raylite top", "raylite top 'tenant-*'", "raylite top --every 10 > load.txt"],
+)
+@pattern_argument
+@click.option(
+    "--every",
+    default=2.0,
+    type=click.FloatRange(0.2),
+    show_default=True,
+    metavar="SECONDS",
+    help="The number of seconds between screen updates.",
+)
+@data_option
+def top(pattern: str, every: float, data_dir: Path | None) -> None:
+    """Watch the load and problems of all databases.
+
+    The busiest database is listed first. Press Ctrl-C to quit. If standard output is not a terminal, the command
+    prints one report and exits.
+
+    Each host has a row with its totals, which the pattern does not filter. Of the databases in hosts, only the busiest
+    are listed.
+
+    A client on the same node as a replica can read the replica's file directly. These in-process reads are not counted,
+    so the real query rate can be much higher than the rate shown.
+    """
+    from raylite.router.cli.top import watch
+
+    with joined(data_dir) as session:
+        watch(partial(session.activity, pattern), every, pattern)
+
+
+@click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=8321,
+    show_default=True,
+    metavar="PORT",
+    help="The port to listen on. 0 selects a free port.",
+)
+@data_option
+def ui(host: str, port: int, data_dir: Path | None) -> None:
+    """Serve a web page to monitor and query databases.
+
+    The web page shows load, problems and expensive queries. You can also use the page to browse and edit tables, run
+    SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to stop the server.
+
+    The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
+    served without TLS, so use an SSH tunnel for remote access.
+
+    The web page needs optional Python packages. Install them with `pip install '.[ui]'` in a clone of the raylite
+    repository.
+    """
+    try:
+        from raylite.router.cli.ui.serving import serve as serve_pages
+    except ModuleNotFoundError as error:
+        raise click.ClickException(
+            f"The web page needs a package that is not installed ({error.name}). "
+            "In a clone of the raylite repository, run: pip install '.[ui]'"
+        ) from None
+    with joined(data_dir) as session:
+        serve_pages(
+            session,
+            host,
+            port,
+            lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
+        )
+
+
+@click.command(cls=Command, examples=["raylite queries"])
+@data_option
+@json_option
+def queries(data_dir: Path | None, as_json: bool) -> None:
+    """List the running queries, longest-running first.
+
+    The list covers all databases and includes open transactions. To stop a query, pass its id to `raylite cancel`.
+    """
+    from raylite.router.cli import reports
+
+    with joined(data_dir) as session:
+        reports.queries(session.queries(), as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite cancel 5f3a9c01"])
+@argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
+@data_option
+@json_option
+def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
+    """Cancel a running query and roll back its writes.
+
+    The client that sent the query receives the error `Cancelled`.
+    """
+    from raylite.router.cli import reports
+
+    try:
+        number = int(query, 16)
+    except ValueError:
+        raise click.UsageError(
+            f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
+        ) from None
+    with joined(data_dir) as session:
+        reports.queries([session.cancel(number)], as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    definitions={
+        "Measures": {
+            "ms": "The total time that SQLite spent on all runs of the query.",
+            "runs": "The number of runs.",
+            "slowest_ms": "The time of the slowest run.",
+            "rows_read": "The estimated number of rows that all runs read.",
+            "rows_written": "The number of rows that all runs wrote.",
+            "returned": "The number of rows that all runs returned.",
+        }
+    },
+    examples=["raylite insights shop", "raylite insights shop --sort-by runs --count 5"],
+)
+@database_argument
+@click.option(
+    "--sort-by",
+    type=click.Choice(MEASURES),
+    default="ms",
+    show_default=True,
+    metavar="MEASURE",
+    help=f"The measure to rank queries by: {', '.join(MEASURES)}.",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    metavar="N",
+    help="The number of queries to show.",
+)
+@data_option
+@json_option
+def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
+    """Show the most expensive queries and suggest indexes.
+
+    Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
+    scan from the query plan. The output suggests an index only if SQLite would use that index.
+
+    The statistics cover the queries that the primary and the replicas have run since their processes started.
+    In-process reads, in which a client reads a local replica's file directly, are not counted.
+    """
+    from raylite.router.cli import reports
+    from raylite.router.cli.insights import insights as found_insights
+
+    with joined(data_dir):
+        reports.insights(found_insights(name, sort_by, count), as_json=as_json)

@@ -1,0 +1,216 @@
+"""The commands that use cold storage: time travel, forks and backups."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+
+from raylite.router.cli import output
+from raylite.router.cli.commands.common import (
+    FAILED,
+    TIME_FORMAT,
+    data_option,
+    database_argument,
+    joined,
+    json_option,
+    recovered_retention_option,
+    regions_option,
+    wan_option,
+)
+from raylite.router.cli.help import Command, Group, argument
+
+timestamp_option = click.option(
+    "--timestamp", default=None, metavar="TIME", help=f"Use the database's state at this time. {TIME_FORMAT}"
+)
+bookmark_option = click.option(
+    "--bookmark",
+    default=None,
+    metavar="BOOKMARK",
+    help="Use the database's state at this bookmark. `raylite time-travel info` shows bookmarks.",
+)
+
+
+@click.group(
+    name="time-travel",
+    cls=Group,
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+def time_travel() -> None:
+    """Find or restore an earlier state of a database.
+
+    Cold storage keeps every state of a database for the retention period, which is 30 days unless you set `raylite
+    up --retention`. To read an earlier state without restoring it, use `raylite execute --at`.
+    """
+
+
+@time_travel.command(
+    name="info",
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel info shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@database_argument
+@timestamp_option
+@data_option
+@json_option
+def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
+    """Show a database's bookmark and its earliest restore point.
+
+    A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
+    state at --timestamp. It also shows the oldest state that can still be restored.
+    """
+    output.understood_time(timestamp)
+    with joined(data_dir) as session:
+        output.show(session.time_travel_info(name, timestamp), as_json=as_json)
+
+
+@time_travel.command(
+    name="restore",
+    examples=[
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+        "# Undo the restore with the undo bookmark that it printed",
+        'raylite time-travel restore shop --bookmark "$UNDO"',
+    ],
+)
+@database_argument
+@timestamp_option
+@bookmark_option
+@data_option
+@json_option
+def time_travel_restore(
+    name: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
+) -> None:
+    """Restore a database to a timestamp or bookmark.
+
+    Give either --timestamp or --bookmark. The restore replaces the database's contents in a single new write, so open
+    sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
+    run the command again with that bookmark.
+    """
+    moment = _moment(timestamp, bookmark)
+    if moment is None:
+        raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
+    with joined(data_dir) as session:
+        found = session.restore(name, moment)
+        output.show({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite fork shop shop-staging",
+        "raylite fork shop shop-january --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@argument("name", "The name of the database to copy.")
+@argument("new", "The name of the new database.")
+@timestamp_option
+@bookmark_option
+@data_option
+@json_option
+def fork(
+    name: str, new: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
+) -> None:
+    """Copy a database, as it is now or as it was earlier.
+
+    The new database starts from the current state of the source database, unless you give --timestamp or --bookmark.
+    Later writes to either database do not affect the other. In cold storage, the new database reuses the source's
+    existing snapshots and logs instead of copying them.
+    """
+    from raylite.router.cli import reports
+
+    moment = _moment(timestamp, bookmark)
+    with joined(data_dir) as session:
+        reports.info(session.fork(name, new, moment), as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite verify shop"])
+@database_argument
+@data_option
+@json_option
+def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Check that cold storage can restore a database.
+
+    The command builds a temporary copy of the database from cold storage alone, and compares the copy with the live
+    database page by page. The primary's node needs free disk space for two copies of the database.
+
+    The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
+    is corrupt.
+    """
+    with joined(data_dir) as session:
+        found = session.verify(name)
+        output.show(msgspec.structs.asdict(found), as_json=as_json)
+    sys.exit(FAILED if found.problems else 0)
+
+
+@click.command(
+    cls=Command, examples=["raylite backup /mnt/backups/raylite", "raylite backup s3://backups/raylite"]
+)
+@argument(
+    "place", "Where to store the backup: a folder, or an s3://, gs:// or az:// URL.", metavar="LOCATION"
+)
+@data_option
+@json_option
+def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
+    """Back up all databases and verify the backup.
+
+    The command copies the contents of cold storage to the backup location. The backup includes the time travel history
+    and every write that was acknowledged before the command started. Later backups to the same location copy only new
+    data.
+
+    To verify the backup, the command restores each database to a temporary file in the data directory. That directory
+    needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
+    the backup.
+    """
+    from raylite.router.cli.backup import back_up
+
+    with joined(data_dir):
+        found = back_up(place, data_dir)
+        output.table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
+    if any(one.problem for one in found):
+        raise SystemExit(FAILED)
+
+
+@click.command(cls=Command, examples=["raylite restore s3://backups/raylite --data ./restored"])
+@argument("place", "The folder or URL that was given to `raylite backup`.", metavar="LOCATION")
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The cold storage that the restored databases will use: a folder, or an s3://, gs:// or az:// URL. "
+    "The backup is copied to this location.  "
+    "[default: the folder `cold` in the data directory]",
+)
+@recovered_retention_option
+@regions_option
+@wan_option
+@data_option
+@json_option
+def restore(
+    place: str, cold: str, retention: float, regions: str, wan: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """Restore all databases from a backup and start raylite.
+
+    The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
+    data directory must be empty. The backup is not modified.
+
+    To return one database to an earlier state, use `raylite time-travel restore`.
+    """
+    from raylite.router.cli import reports
+    from raylite.router.cli.backup import restore as restored
+
+    reports.recovered(restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json)
+
+
+def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
+    if timestamp and bookmark:
+        raise click.UsageError("--timestamp and --bookmark cannot be used together.")
+    moment = bookmark if timestamp is None else timestamp
+    output.understood_time(moment)
+    return moment

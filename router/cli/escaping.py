@@ -1,0 +1,32 @@
+"""Escape the characters that a terminal would obey, so that users' data stays text."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+# C0 and C1 controls, line separators, bidirectional overrides, and surrogates, which no encoding can print.
+# Joiners and no-break spaces are ordinary parts of many languages and of emoji, so they are kept.
+_UNSAFE: Final = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
+_IN_VALUE: Final = re.compile(rf"[\x00-\x1f{_UNSAFE}]")
+_IN_MESSAGE: Final = re.compile(rf"[\x00-\x09\x0b-\x1f{_UNSAFE}]")
+_IN_JSON: Final = re.compile(f"[{_UNSAFE}]")
+
+
+def escape(text: str) -> str:
+    """Return a value or name on one line, with control characters written as in a Python string."""
+    return _IN_VALUE.sub(_backslashed, text)
+
+
+def escape_message(text: str) -> str:
+    """Escape like `escape`, but keep the line breaks."""
+    return _IN_MESSAGE.sub(_backslashed, text)
+
+
+def escape_json(document: str) -> str:
+    """Escape the control characters that JSON allows in strings. The document's value does not change."""
+    return _IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+
+
+def _backslashed(match: re.Match[str]) -> str:
+    return match[0].encode("unicode_escape").decode()
