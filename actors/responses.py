@@ -19,9 +19,10 @@ from raylite.policies.errors import Error, Invalid, PartlyApplied
 from raylite.policies.fingerprints import without_literals
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_TEXTS, ReadCounts
 from raylite.policies.status import Tally, Work
 
-_EXPONENTS: Final = range(-12, 7)
+_EXPONENTS: Final = range(FASTEST_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 GUEST_TALLIED_TEXTS: Final = 64
 """Statements whose statistics a guest keeps. A host has up to 2,000 guests."""
@@ -84,6 +85,22 @@ class Responder:
         if host is not None:
             host._count_success(seconds, quorum_seconds)
         return Answer(execution.results, str(mark), self._actor, self._region, self._primary, execution.wrote)
+
+    def count_reads(self, counts: ReadCounts) -> None:
+        """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
+        self.work.queries += counts.queries
+        self._durations.update(counts.slow)
+        self._durations[FASTEST_EXPONENT] += counts.queries - sum(counts.slow.values())
+        for sql, reads in counts.statements.items():
+            self.work.rows_read += reads.rows_read
+            self.work.seconds += reads.ms / 1000
+            if sql != OTHER_TEXTS:
+                tally = self._tally_by_sql.get(sql) or self._tally(sql)
+                tally.runs += reads.runs
+                tally.ms += reads.ms
+                tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
+                tally.rows_read += reads.rows_read
+                tally.returned += reads.returned
 
     def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
         work = self.work

@@ -52,7 +52,8 @@ METRICS: Final = {
         _PRIMARIES, "Time since a test restore from cold storage was compared with the database."
     ),
     "raylite_confirm_lag_seconds": Described(
-        "replica, host", "Replication lag: the age of the latest write when the replica made it visible."
+        "replica, host",
+        "Replication lag: the age of the latest write when the replica made it visible. 0 after 5 s without a write.",
     ),
     "raylite_host_guests": Described("host", "Primaries and replicas that the host runs."),
     "raylite_host_capacity": Described("host", "Maximum number of primaries and replicas in the host."),

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
+
+from raylite.policies.system import database_of
 
 BLOCKED: Final = "blocked"
 """The state of a primary that does not open because its followers lack a confirmed entry."""
@@ -14,7 +17,8 @@ class Work(msgspec.Struct):
     """Query counters of a primary or replica, since its process started.
 
     Attributes:
-        queries: The number of queries that ran, including those counted in `errors`.
+        queries: The number of queries that ran, including those counted in `errors` and a replica's in-process
+            reads.
         errors: The number of queries that failed because the request was invalid.
         refused: The number of requests that did not run or whose outcome is unknown. `queries` excludes them.
         rows_read: The estimated number of rows read.
@@ -65,7 +69,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
         state: The actor's current state, such as `serving` or `catching up`.
         epoch: The epoch that the primary or replica is in.
         bookmark: The bookmark of the newest committed log entry that the actor has applied, or `""`.
-        lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
+        lag_ms: A replica's replication lag. It is 0 if the replica has caught up, `confirm_lag_ms` while the replica
+            is catching up, and None if the lag is unknown.
         wal_bytes: The size of the SQLite write-ahead log.
         databases: For a follower, the number of databases whose logs it stores. For a host, the number of its guests,
             which are the primaries and replicas that it runs.
@@ -82,6 +87,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
         syncs: The number of fsyncs of a follower's journal.
         sync_seconds: The total duration of the fsyncs of a follower's journal.
         capacity: The maximum number of a host's guests.
+        confirm_lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
     """
 
     actor: str
@@ -107,6 +113,25 @@ class ActorStatus(msgspec.Struct, frozen=True):
     syncs: int = 0
     sync_seconds: float = 0.0
     capacity: int = 0
+    confirm_lag_ms: float | None = None
+
+
+def with_current_lag(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
+    """Set the lag of each replica that has reached its primary's bookmark to 0.
+
+    A replica knows only how late its newest entry was, and cannot know whether that entry is the primary's newest.
+    """
+    found = tuple(statuses)
+    newest = {database_of(one.actor): one.bookmark for one in found if one.role == "primary" and one.bookmark}
+
+    def has_caught_up(one: ActorStatus) -> bool:
+        goal = newest.get(database_of(one.actor))
+        return one.role == "replica" and goal is not None and one.bookmark >= goal
+
+    return tuple(
+        msgspec.structs.replace(one, lag_ms=0.0) if one.lag_ms and has_caught_up(one) else one
+        for one in found
+    )
 
 
 class Overview(msgspec.Struct, frozen=True):

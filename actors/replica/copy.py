@@ -343,7 +343,14 @@ class Shown:
     def __init__(self, place: Bookmark) -> None:
         self.place = place
         self.lag_ms: float | None = None
+        self._measured_at = 0.0
         self._progress: asyncio.Future[None] | None = None
+
+    @property
+    def recent_lag_ms(self) -> float | None:
+        """As `lag_ms`, but 0 once no entry has arrived for one interval of the metrics."""
+        is_idle = self.lag_ms is not None and boottime() - self._measured_at > limits.METRICS_SECONDS
+        return 0.0 if is_idle else self.lag_ms
 
     def show(self, publish: Publish) -> None:
         """Readers see everything up to this entry."""
@@ -354,6 +361,7 @@ class Shown:
             self._progress = None
         if publish.confirmed_us:
             self.lag_ms = max(0, wall_us() - publish.confirmed_us) / 1000
+            self._measured_at = boottime()
 
     async def reaches(self, bookmark: Bookmark, serves: Callable[[], bool]) -> bool:
         """Whether readers see the bookmark's entry, and the copy serves, within a while."""

@@ -18,6 +18,7 @@ from typing import Final
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
+from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import DATABASE, MARKS, generations_at
@@ -105,6 +106,7 @@ class NearCopy:
         self._idle: deque[_Reader] = deque()
         self._engines: list[Engine] = []
         self._closed = False
+        self.counter = ReadCounter()
         self._place_of = lru_cache(_LOOKS)(Bookmark.unpack)
 
     @classmethod
@@ -195,6 +197,7 @@ class NearCopy:
                 self.release(0 if self._closed else limits.NEAR_CONNECTIONS)
         if mark is None or execution.wrote or execution.forward or execution.error is not None:
             return None
+        self.counter.add(query.statements, execution.results)
         return execution, mark
 
     def close(self) -> None:

@@ -44,6 +44,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.read_counts import ReadCounts
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
 from raylite.policies.transfer import CloseTransfer, OpenExport, ReadExport
@@ -261,6 +262,11 @@ class Replica(Service):
         """This copy, read whole; raises `Unreachable` before it can serve."""
         return await self._copy.check(self.name, self.region)
 
+    async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
+        """Add a client's in-process reads to the statistics, unless they are of an earlier database with this name."""
+        if database_id == self.config.database_id:
+            self.served.count_reads(counts)
+
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
         return self.idleness.queries.values()
@@ -276,11 +282,12 @@ class Replica(Service):
                 f"the replica cannot apply writes because its disk is full: {copy.full.summary}. Free space "
                 "on that disk. The replica then resumes automatically",
             )
+        lag_ms = self._shown.recent_lag_ms if connected and copy.full is None else None
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if copy.serves else "catching up",
-            following.log.epoch if following else 0, str(self._shown.place), self._shown.lag_ms, copy.wal_bytes,
+            following.log.epoch if following else 0, str(self._shown.place), lag_ms, copy.wal_bytes,
             problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
-            under_way=len(self.under_way()),
+            under_way=len(self.under_way()), confirm_lag_ms=self._shown.lag_ms,
         )  # fmt: skip
 
 

@@ -68,8 +68,8 @@ def test_a_copy_is_hardly_later_than_light(nodes: Nodes) -> None:
     late: defaultdict[str, list[float]] = defaultdict(list)
     while writer.poll() is None:
         for one in nodes.raylite("info", "shop")["actors"]:
-            if one["lag_ms"] is not None:
-                late[one["region"]].append(one["lag_ms"])
+            if one["confirm_lag_ms"] is not None:
+                late[one["region"]].append(one["confirm_lag_ms"])
     writer.communicate()
     for region in REGIONS[1:]:
         lag_ms, light_ms = statistics.median(late[region]), ONE_WAY_MS["enam", region]

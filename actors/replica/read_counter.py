@@ -1,0 +1,54 @@
+"""Counts the reads that a client runs on a replica's file."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from math import frexp
+from typing import Final
+
+from raylite.policies.query import Rows, Statement
+from raylite.policies.read_counts import COUNTED_TEXTS, FASTEST_EXPONENT, OTHER_TEXTS, ReadCounts
+from raylite.policies.status import Tally
+
+_FAST_MS: Final = 1000 * 2.0**FASTEST_EXPONENT
+
+
+class ReadCounter:
+    """Adds up reads in bounded memory until they are taken. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._counts = ReadCounts()
+        self._lock = threading.RLock()  # a signal handler may read too
+
+    def add(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
+        """Count one successful query. This runs in every in-process read, so it reads no clock."""
+        with self._lock:
+            counts, query_ms, index = self._counts, 0.0, 0
+            for result in results:
+                sql = statements[index].sql
+                index += index + 1 < len(statements)  # a script has one text and many results
+                meta, tally = result.meta, counts.statements.get(sql) or _new_tally(counts, sql)
+                ms = meta.duration_ms
+                query_ms += ms
+                tally.runs += 1
+                tally.ms += ms
+                tally.rows_read += meta.rows_read or 0
+                tally.returned += len(result.rows)
+                if ms > tally.slowest_ms:  # noqa: PLR1730 - faster than a call of `max`
+                    tally.slowest_ms = ms
+            counts.queries += 1
+            if query_ms >= _FAST_MS:
+                exponent = frexp(query_ms / 1000)[1]
+                counts.slow[exponent] = counts.slow.get(exponent, 0) + 1
+
+    def take(self) -> ReadCounts:
+        """Return the counts and start again from zero."""
+        with self._lock:
+            counts, self._counts = self._counts, ReadCounts()
+        return counts
+
+
+def _new_tally(counts: ReadCounts, sql: str) -> Tally:
+    key = sql if len(counts.statements) < COUNTED_TEXTS else OTHER_TEXTS
+    return counts.statements.setdefault(key, Tally())

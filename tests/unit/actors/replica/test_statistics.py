@@ -1,0 +1,103 @@
+"""The figures that a replica reports: in-process reads and lag."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raylite.actors.core.replica import Publish
+from raylite.actors.replica import copy
+from raylite.actors.replica.read_counter import ReadCounter
+from raylite.actors.responses import Responder
+from raylite.policies import limits
+from raylite.policies.bookmark import origin
+from raylite.policies.errors import Unreachable
+from raylite.policies.query import Rows, Statement, StatementMeta
+from raylite.policies.read_counts import COUNTED_TEXTS
+from raylite.policies.status import ActorStatus, Tally, with_current_lag
+from raylite.router.client import read_reports
+
+
+def result(ms=0.01):
+    return Rows(("n",), [(1,), (2,)], StatementMeta(ms, 0, 0, False, 0, 3, 0))
+
+
+def test_reported_reads_reach_totals_histogram_and_insights():
+    counter, responder = ReadCounter(), Responder("replica:shop:weur", "weur", primary=False)
+    counter.add([Statement("SELECT 1")], [result(0.125)])
+    counter.add([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
+    responder.count_reads(counter.take())
+    responder.count_reads(counter.take())
+    assert (responder.work.queries, responder.work.rows_read) == (2, 9)
+    assert responder.work.seconds == pytest.approx(0.000875)
+    assert [*responder.tallies.values()] == [Tally(2, 0.375, 0.25, 6, 0, 4), Tally(1, 0.5, 0.5, 3, 0, 2)]
+    buckets = [value for name, value, _ in responder.measured() if name.endswith("_bucket")]
+    assert (buckets[:3], buckets[-1]) == ([1, 1, 2], 2)
+
+
+def test_counter_is_bounded_and_keeps_the_totals():
+    counter, responder = ReadCounter(), Responder("replica:shop:weur", "weur", primary=False)
+    for number in range(2 * COUNTED_TEXTS):
+        counter.add([Statement(f"SELECT c{number}")], [result()])
+    counts = counter.take()
+    responder.count_reads(counts)
+    assert (len(counts.statements), len(responder.tallies)) == (COUNTED_TEXTS + 1, COUNTED_TEXTS)
+    assert (responder.work.queries, responder.work.rows_read) == (2 * COUNTED_TEXTS, 6 * COUNTED_TEXTS)
+
+
+class File(SimpleNamespace):
+    __hash__ = object.__hash__
+
+
+def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
+    monkeypatch.setattr(read_reports, "REPORT_SECONDS", 0)
+    file, reports = File(counter=ReadCounter()), []
+
+    async def call(actor, method, database_id, counts, seconds):
+        reports.append(counts.queries)
+        raise Unreachable(actor, "the response was lost")
+
+    def read(reporter, count):
+        for _ in range(count):
+            reporter.watch(file, "replica:shop:weur", "id")
+            file.counter.add([Statement("SELECT 1")], [result()])
+
+    async def body():
+        reporter = read_reports.ReadReporter(call)
+        read(reporter, 100)
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert (reports, reporter.watched, len(asyncio.all_tasks())) == ([100], {}, 1)
+        read(reporter, 7)
+        await reporter.close()
+        assert (reports, len(asyncio.all_tasks())) == ([100, 7], 1)
+
+    asyncio.run(body())
+
+
+def test_idle_replica_reports_no_lag(monkeypatch):
+    now = [100.0]
+    monkeypatch.setattr(copy, "boottime", lambda: now[0])
+    monkeypatch.setattr(copy, "wall_us", lambda: 7_000_000)
+    shown = copy.Shown(origin("id"))
+    assert shown.recent_lag_ms is None
+    shown.show(Publish(origin("id"), 1_000_000))
+    assert shown.recent_lag_ms == 6000
+    now[0] += limits.METRICS_SECONDS + 1
+    assert (shown.recent_lag_ms, shown.lag_ms) == (0, 6000)
+
+
+def test_replica_at_the_bookmark_of_its_primary_has_no_lag():
+    def status(actor, bookmark, lag_ms=None):
+        return ActorStatus(actor, actor.partition(":")[0], "weur", 1, "", bookmark=bookmark, lag_ms=lag_ms)
+
+    found = with_current_lag(
+        [
+            status("primary:shop", "2"),
+            status("replica:shop:weur", "2", 6672.5),
+            status("replica:shop:apac", "1", 80.0),
+            status("primary:opening", ""),
+            status("replica:opening:weur", "2", 5.0),
+        ]
+    )
+    assert [one.lag_ms for one in found] == [None, 0, 80, None, 5]
