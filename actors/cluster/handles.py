@@ -17,6 +17,7 @@ from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
 from raylite.actors.cluster import compatibility, nodes
+from raylite.actors.cluster.handle_cache import HandleCache
 from raylite.actors.cluster.locations import Locations, through_host
 from raylite.actors.cluster.ray_actors import actor as actor_of
 from raylite.actors.cluster.ray_actors import (
@@ -94,7 +95,9 @@ async def call_process(
     """As `call`, for an actor that has its own process. A registry that hangs is replaced meanwhile."""
     try:
         async with asyncio.timeout(seconds):
-            handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
+            if (handle := _handles.get(actor)) is None:
+                handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
+                _handles.put(actor, handle)
             guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `_start_guarded`
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
@@ -109,6 +112,7 @@ async def call_process(
         raise cause_of(error, actor) from error
 
 
+_handles = HandleCache()
 _locations = Locations(call_process)
 
 

@@ -1,0 +1,37 @@
+"""Ray's handles of the actors that this process has called."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import ray as _ray
+from ray.core.generated.gcs_pb2 import ActorTableData
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+_MOST_HANDLES: Final = 1024
+"""Handles that are kept. Only actors with their own process have one, so few systems reach this number."""
+
+
+class HandleCache:
+    """Saves `ray.get_actor`, which may block and so needs a thread, and takes a third of a call's CPU time.
+
+    A handle is returned only while Ray, which tells this process of every change, regards its actor as alive. A call
+    therefore never goes to an actor that is known to have been replaced. Any thread may use the cache.
+    """
+
+    def __init__(self) -> None:
+        self._handles: dict[str, Any] = {}
+
+    def get(self, actor: str) -> Any:
+        """Return the handle of a live actor, or None if the actor must be looked up. Never blocks."""
+        handle = self._handles.get(actor)
+        if handle is None or not ray.is_initialized():
+            return None
+        return handle if handle._get_local_state() == ActorTableData.ALIVE else None
+
+    def put(self, actor: str, handle: Any) -> None:
+        """Keep the result of a lookup."""
+        if len(self._handles) >= _MOST_HANDLES:
+            self._handles.clear()
+        self._handles[actor] = handle
