@@ -17,7 +17,7 @@ import msgspec
 from raylite.actors import machine, threads
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.machine import token_hex
-from raylite.actors.storage.files import RealFiles, full_or
+from raylite.actors.storage.files import RealFiles, full_or, write_all
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
@@ -178,10 +178,20 @@ class Directory:
             return None
 
     def write_record(self, record: Record) -> None:
-        """Replaces the record in one step; raises `StorageFull` or OSError, then the old one stands."""
+        """Replace the record in one step. Raise `StorageFull` or OSError, and leave the old record, if that fails.
+
+        An existing record is overwritten, because ext4 takes a millisecond to flush a file that a rename replaces.
+        Killing a process cannot split a write within one page, and a reboot invalidates the record anyway.
+        """
+        encoded = record.encode()
         try:
-            (self.path / _NEW_RECORD).write_bytes(record.encode())
-            os.replace(self.path / _NEW_RECORD, self.path / _RECORD)
+            try:
+                with (self.path / _RECORD).open("r+b", buffering=0) as file:
+                    padded = encoded.ljust(os.fstat(file.fileno()).st_size)
+                    write_all(file.fileno(), padded, 0, str(self.path))
+            except FileNotFoundError:
+                (self.path / _NEW_RECORD).write_bytes(encoded)
+                os.replace(self.path / _NEW_RECORD, self.path / _RECORD)
         except OSError as error:
             raise full_or(error, str(self.path)) from error
 
@@ -194,8 +204,13 @@ class Directory:
 
     def write_keys(self, certain: Bookmark, keys: Keys) -> None:
         """Keeps the keys for a record that has this place; raises `StorageFull` or OSError."""
-        try:
-            (self.path / _KEYS).write_bytes(seal_keys(certain, keys))
+        sealed = seal_keys(certain, keys)
+        try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
+            with open(
+                os.open(self.path / _KEYS, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
+            ) as file:
+                file.write(sealed)
+                file.truncate()
         except OSError as error:
             raise full_or(error, str(self.path)) from error
 

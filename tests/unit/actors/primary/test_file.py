@@ -134,7 +134,8 @@ def test_a_snapshot_that_needs_the_wal_leaves_the_record_with_a_goal(copy: Copy)
 
 def test_a_record_that_cannot_be_written_ends_the_checkpoint_before_it_begins(copy: Copy) -> None:
     last = copy.write()
-    blocked = copy.directory.path / "record.new"
+    blocked = copy.directory.path / "record"
+    blocked.unlink()
     blocked.mkdir()
     with pytest.raises(OSError, match="Is a directory"):
         copy.file.checkpoint(last)

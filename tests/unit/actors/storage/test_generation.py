@@ -15,8 +15,9 @@ import msgspec
 import pytest
 from tests.unit.replica_world import DATABASE, Entry, Primary
 
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, Record
+from raylite.actors.storage.directory import Directory, Record, seal_keys
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
@@ -360,3 +361,15 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
         successor.release()
 
     asyncio.run(main())
+
+
+def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
+    directory = Directory.claim(tmp_path, 0)
+    short = Record(DATABASE, directory.boot, origin(DATABASE))
+    directory.write_record(msgspec.structs.replace(short, goal=short.certain))
+    (tmp_path / "keys").write_bytes(bytes(10_000))
+    directory.write_record(short)
+    directory.write_keys(short.certain, Keys(0))
+    assert directory.read_record() == short
+    assert (tmp_path / "keys").read_bytes() == seal_keys(short.certain, Keys(0))
+    directory.release()
