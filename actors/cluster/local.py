@@ -61,7 +61,7 @@ class LocalSystem:
     """Its actors by name, on the loop that `start` was awaited on; other loops may `call` them, too."""
 
     def __init__(self, path: Path) -> None:
-        self._directory = DataDirectory(path)
+        self.path, self._directory = path, DataDirectory(path)
         self._makers: dict[str, Callable[[_Around], Any]] = {}
         self._arounds: dict[str, _Around] = {}
         self._services: dict[str, Any] = {}

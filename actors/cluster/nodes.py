@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -362,13 +363,19 @@ def connect(address: str, options: dict[str, Any]) -> None:
 
 
 def is_connected() -> bool:
-    """Whether this process is connected to Ray, by whomever."""
-    return bool(ray.is_initialized())
+    """Return whether this process is a driver or worker of a Ray cluster. A Ray Client is neither."""
+    return bool(ray.is_initialized()) and not is_ray_client()
+
+
+def is_ray_client() -> bool:
+    """Return whether this process reaches Ray through Ray Client (`ray://`)."""
+    client = sys.modules.get("ray.util.client")
+    return client is not None and bool(client.ray.is_connected())
 
 
 def cluster_name() -> str:
     """Ray's name for the cluster that this process is connected to; no two have the same. "" for none."""
-    return str(ray.get_runtime_context().get_session_name()) if ray.is_initialized() else ""
+    return str(ray.get_runtime_context().get_session_name()) if is_connected() else ""
 
 
 def disconnect() -> None:

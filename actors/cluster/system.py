@@ -74,6 +74,14 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Whether it can be joined."""
         return not self.starting and is_listening(self.address)
 
+    def is_at(self, address: str) -> bool:
+        """Return whether an address names this cluster's head or its dashboard, in any spelling of loopback."""
+
+        def plain(text: str) -> str:
+            return ray_node.joinable(text.removeprefix("http://").rstrip("/"))
+
+        return bool(address) and plain(address) in (plain(self.address), plain(self.dashboard))
+
     def live_processes(self) -> list[int]:
         """Return the ids of the recorded processes that still run, and of Ray's daemons in their sessions."""
         started = (one for one in processes.running() if one.pid in self.pids or one.session in self.pids)
@@ -133,8 +141,19 @@ def is_listening(address: str) -> bool:
         return False
 
 
+def check_not_ray_client(address: str = "") -> None:
+    """Raise `NotAllowed` if this process uses Ray Client, or would use it to connect to `address`."""
+    if nodes.is_ray_client() or address.startswith("ray://"):
+        raise NotAllowed(
+            "connecting to raylite through Ray Client (ray://)",
+            "A client needs direct connections to the cluster's nodes. Run the code in a Ray task or with "
+            "`ray job submit`, or use the HTTP API. See docs/guides/ray.md.",
+        )
+
+
 def start_ray(address: str) -> None:
     """A Ray node in this process ("local"), or a connection to the one at `address`; raises `Unreachable`."""
+    check_not_ray_client(address)
     for name, value in NODE_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     if address == "local":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raylite.actors.cluster.handles import RaySurroundings, changing
 from raylite.actors.machine import boottime
@@ -14,40 +14,33 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.rpc import remote
 from raylite.actors.service import Service
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import Config
+from raylite.policies.catalogue import Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
-from raylite.router.client.routing_table import RoutingTableWatcher
+from raylite.router.client.handle_router import HandleRouter
 
 T = TypeVar("T")
 
 
 class DatabaseAdmin:
-    """Implements `Desk` with calls to the registry and the primary. `open_database` opens a new fork."""
+    """Implements `Desk` with calls to the registry and the primary, through the runtime of a handle's router."""
 
-    def __init__(
-        self,
-        entry: DatabaseEntry,
-        config: Config,
-        around: RaySurroundings,
-        routing: RoutingTableWatcher,
-        open_database: Callable[[DatabaseEntry, str], Awaitable[AsyncDatabase]],
-    ) -> None:
-        self._name, self._database_id = entry.name, entry.database_id
-        self._config, self._around, self._routing, self._open = config, around, routing, open_database
+    def __init__(self, router: HandleRouter, database_id: str) -> None:
+        self._router, self._name, self._database_id = router, router.name, database_id
+        self._config = router.config
 
     async def describe(self) -> DatabaseInfo:
         """Return the database's placement and the status of its actors."""
+        around = (await self._router.runtime()).around
         entry = await self._registry().lookup(self._name)
         placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
         for one in placements:
-            self._around.locations.remember(one.actor, one.host)
-        return info_of(entry, await statuses_of([one.actor for one in placements], self._around))
+            around.locations.remember(one.actor, one.host)
+        return info_of(entry, await statuses_of([one.actor for one in placements], around))
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record where the database is to run."""
@@ -65,11 +58,9 @@ class DatabaseAdmin:
         seconds = self._config.max_query_seconds
         # Preparing changes nothing, so it can be retried.
         await self._ask_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
-        actor = (await self._routing.entry(self._name)).primary.actor
+        actor = (await self._primary()).actor
         with changing(self._name):
-            return await remote(Primary, self._around.call, actor, seconds).restore(
-                self._database_id, bookmark
-            )
+            return await remote(Primary, self._call, actor, seconds).restore(self._database_id, bookmark)
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
@@ -78,12 +69,12 @@ class DatabaseAdmin:
             await self._registry().lookup(name)
             raise DatabaseExists(name)
         fork_id, fork = await self._ask_primary(lambda primary: primary.fork(self._database_id, bookmark))
-        where = (await self._routing.entry(self._name)).primary.region
+        where = (await self._primary()).region
         with changing(name):
             entry = await self._registry(limits.START_SECONDS).create(
                 name, where, where, "auto", fork_id, fork, "", mode.value
             )
-        return await self._open(entry, where)
+        return await (await self._router.runtime()).open(entry, where)
 
     async def verify(self) -> Verified:
         """Check the database's integrity."""
@@ -94,8 +85,16 @@ class DatabaseAdmin:
         """Return the period that time travel can reach."""
         return await self._ask_primary(lambda primary: primary.span(self._database_id))
 
+    async def _call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await (await self._router.runtime()).around.call(actor, method, *arguments, seconds=seconds)
+
+    async def _primary(self) -> Placement:
+        return (await (await self._router.runtime()).routing.entry(self._name)).primary
+
     def _registry(self, seconds: float = limits.CALL_SECONDS) -> Registry:
-        return remote(Registry, self._around.call, REGISTRY, seconds)
+        return remote(Registry, self._call, REGISTRY, seconds)
 
     async def _ask_primary(
         self,
@@ -105,9 +104,9 @@ class DatabaseAdmin:
         """Call an idempotent method of the primary, and retry while the primary restarts."""
         until = boottime() + limits.START_SECONDS
         while True:
-            actor = (await self._routing.entry(self._name)).primary.actor
+            actor = (await self._primary()).actor
             try:
-                return await request(remote(Primary, self._around.call, actor, seconds))
+                return await request(remote(Primary, self._call, actor, seconds))
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:

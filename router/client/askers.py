@@ -19,6 +19,11 @@ class Asker(Protocol):
     """Runs queries on one database."""
 
     @property
+    def router(self) -> Router:
+        """The database's router."""
+        ...
+
+    @property
     def database_id(self) -> str:
         """The database's id."""
         ...
@@ -59,7 +64,7 @@ class PrimaryAsker:
     def __init__(
         self, router: Router, database_id: str, seconds: float, at: str = "", *, anywhere: bool = False
     ) -> None:
-        self._router, self.database_id, self._seconds, self._at = router, database_id, seconds, at
+        self.router, self.database_id, self._seconds, self._at = router, database_id, seconds, at
         self.config = router.config
         self._primary = not (at and anywhere)
 
@@ -68,7 +73,7 @@ class PrimaryAsker:
         if self._at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
-        reply = self._router.read(query, None, waits=True)
+        reply = self.router.read(query, None, waits=True)
         return asked_of(reply) if reply else None
 
     async def ask(
@@ -81,4 +86,4 @@ class PrimaryAsker:
         """See `Asker.ask`. If the caller is cancelled, a write may still take effect."""
         given = seconds_of(seconds, self._seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return asked_of(await self._router.ask(query, permit))
+        return asked_of(await self.router.ask(query, permit))

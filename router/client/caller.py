@@ -28,11 +28,11 @@ from raylite.router.query.ports import Route
 
 FORKED = (
     "using raylite in a child process forked from an already connected process",
-    'Use a Ray task or the "spawn" start method of multiprocessing instead, and connect in the new process.',
+    'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
 """Arguments of `NotAllowed`. A forked child shares its parent's sockets and has none of its threads."""
 LEFT = (
-    "using a database handle that was closed by `raylite.shutdown()`",
+    "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
     "Connect again to get a new handle.",
 )
 

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import os
+from functools import partial
 
+from raylite.actors.executor import to_daemon_thread
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import Settings
 from raylite.router.client.background import background
+from raylite.router.client.caller import FORKED
 from raylite.router.client.catalogue import find_database
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.handle_router import SystemReference
 from raylite.router.client.lifecycle import (
     init,
+    join_for_handle,
     joined_settings,
 )
 from raylite.router.client.process import process
@@ -71,8 +77,9 @@ async def connect_async(
     location_hint: str | None = None,
     placement: str = "auto",
 ) -> AsyncDatabase:
-    """Connect to a database from asyncio code. Use the returned handle only on the event loop that awaited this call.
+    """Connect to a database from asyncio code. Use the returned handle on one event loop at a time.
 
+    The loop's connections close when `asyncio.run` returns. The handle reconnects if a later loop uses it.
     See `connect` for the arguments and errors.
 
     Example:
@@ -88,6 +95,8 @@ async def connect_async(
         assert asyncio.run(count_orders()) == 2
         ```
     """
+    if not isinstance(name, str):
+        raise ParameterError(f"the database's name must be a str, not {type(name).__name__}")
     mode = PlacementMode.parse(placement)
     joined = await joined_settings()
     here = region or own_region(joined)
@@ -104,12 +113,43 @@ async def open_entry(entry: DatabaseEntry) -> AsyncDatabase:
     return await (await _runtime(joined)).open(entry, own_region(joined))
 
 
+async def runtime_of(system: SystemReference) -> Runtime:
+    """Return this event loop's runtime for the system of a detached handle. Join that system, but never start one.
+
+    Raises:
+        NotAllowed: This process was forked, uses another system, or does not run the handle's local system.
+        Unreachable: The system is not running.
+    """
+    if process.is_forked:
+        raise NotAllowed(*FORKED)
+    if system.data_dir and not process.is_connected:
+        await to_daemon_thread(partial(join_for_handle, system.data_dir))
+    joined = process.settings
+    if joined is not None and joined.system_id == system.system_id:
+        return await _runtime(joined)
+    if not system.data_dir:
+        raise NotAllowed(
+            "using a handle of a `raylite.local()` system in another process, or after that system has stopped,",
+            "To share a database with Ray tasks or other processes, run raylite on Ray: omit `raylite.local()`.",
+        )
+    raise NotAllowed(
+        f"using a handle of the raylite system in {system.data_dir} in a process that uses another system",
+        "Connect to the database by name instead.",
+    )
+
+
 async def _runtime(joined: Settings) -> Runtime:
-    loop = asyncio.get_running_loop()
-    if loop not in process.runtimes:
-        for known in process.runtimes.keyrefs():
-            if (ended := known()) is not None and ended.is_closed():
-                process.runtimes.pop(ended, None)  # and with it what connections its program did not close
-        streams = os.environ.get("RAYLITE_CALLS", "stream") != "ray"
-        process.runtimes[loop] = Runtime(joined, streams=streams, around=process.around)
-    return process.runtimes[loop]
+    loop, runtimes = asyncio.get_running_loop(), process.runtimes
+    if (runtime := runtimes.get(loop)) is not None:
+        return runtime
+    for known in list(runtimes):
+        if (
+            known.is_closed()
+        ):  # without closing its generators, so the garbage collector must close its sockets
+            runtimes.pop(known, None)
+    streams = os.environ.get("RAYLITE_CALLS", "stream") != "ray"
+    runtime = runtimes[loop] = Runtime(
+        joined, streams=streams, around=process.around, is_local=process.local is not None
+    )
+    await runtime.close_with_loop(partial(runtimes.pop, loop, None))
+    return runtime

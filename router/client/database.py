@@ -47,13 +47,12 @@ T = TypeVar("T")
 class AsyncDatabase(AsyncQueries):
     """The asyncio version of `Database`, created by `raylite.connect_async`.
 
-    Use the handle, and every object that it creates, only on the event loop that connected. The errors are the same as
+    Use the handle, and every object that it creates, on one event loop at a time. Errors and pickling are the same as
     for `Database`. If a task is cancelled during a write, the write may still take effect. To limit a call's duration,
     prefer its `timeout` argument to `asyncio.timeout`, because a cancellation hides the write's outcome.
 
     Attributes:
         name: The database's name.
-        region: The client's region, which determines the nearest replica.
         seconds: The default time limit for a query, in seconds.
     """
 
@@ -65,12 +64,17 @@ class AsyncDatabase(AsyncQueries):
         seconds: float | None = None,
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
-        self.name, self.region, self.seconds = router.name, router.region, seconds
+        self.name, self.seconds = router.name, seconds
         self._router, self._desk = router, desk
         self._asker = PrimaryAsker(router, database_id, seconds)
 
     def __repr__(self) -> str:
         return f"<database {self.name} from {self.region}>"
+
+    @property
+    def region(self) -> str:
+        """The client's region, which determines the nearest replica."""
+        return self._router.region
 
     @property
     def asker(self) -> Asker:
@@ -196,6 +200,9 @@ class AsyncDatabase(AsyncQueries):
         """Return a bookmark that includes every write acknowledged so far."""
         asked = await self._asker.ask(Mode.RUN, (Text("SELECT 1"),), seconds)
         return asked.answer.bookmark
+
+    async def close(self) -> None:
+        """Do nothing. See `Database.close`."""
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""

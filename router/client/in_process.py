@@ -14,13 +14,14 @@ import msgspec
 from raylite.actors.cluster import system
 from raylite.actors.cluster.local import LocalSystem, surroundings
 from raylite.policies import limits
-from raylite.policies.config import Config
+from raylite.policies.config import Config, check_running_config
 from raylite.policies.errors import (
     NotAllowed,
 )
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
 from raylite.router.client.lifecycle import (
+    forget_lost_cluster,
     setting_overrides,
     shut_down_at_exit,
     shutdown,
@@ -29,16 +30,23 @@ from raylite.router.client.process import process
 
 
 class Running:
-    """A system that `raylite.local` started in this process. As a context manager, it stops the system on exit."""
+    """A system that `raylite.local` started in this process.
 
-    def __init__(self, system: LocalSystem) -> None:
-        self._system = system
+    As a context manager, it stops the system on exit, unless an earlier call of `raylite.local` started the system.
+    """
+
+    def __init__(self, system: LocalSystem, *, is_new: bool = True) -> None:
+        self._system, self._is_new = system, is_new
+
+    def __repr__(self) -> str:
+        return f"<local raylite system in {self._system.path}, {'running' if self.lives else 'stopped'}>"
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.end()
+        if self._is_new:
+            self.end()
 
     @property
     def lives(self) -> bool:
@@ -62,6 +70,9 @@ def local(
     Later calls to `connect` use this system. All followers share one disk, so the data does not survive the loss of
     that disk.
 
+    If the system is already running with the same `data_dir`, the call returns it with its data. A notebook cell can
+    therefore run more than once.
+
     Args:
         data_dir: The directory in which to store the data permanently. `raylite up --data` can open this directory
             later. The default is a temporary directory that is deleted when the system stops.
@@ -73,7 +84,8 @@ def local(
         of the process, after all non-daemon threads have ended.
 
     Raises:
-        NotAllowed: This process is already connected to raylite, or was forked from a connected process.
+        NotAllowed: This process is connected to another system, or was forked from a connected process. Or `settings`
+            or `placement` differs from the settings of the running system.
         ParameterError: `settings` or `placement` is invalid.
 
     Example:
@@ -87,11 +99,16 @@ def local(
         raise NotAllowed(*FORKED)
     overrides = setting_overrides(settings, placement)
     with process.lock, ExitStack() as undo:
+        forget_lost_cluster()
         if process.settings is not None:
-            raise NotAllowed(
-                "calling `raylite.local()` in a process that is already connected to raylite",
-                "Call `raylite.shutdown()` first.",
-            )
+            wanted = process.temporary if data_dir is None else system.data_directory(data_dir)
+            if process.local is None or process.local.path != wanted:
+                raise NotAllowed(
+                    "calling `raylite.local()` in a process that is connected to another raylite system",
+                    "Call `raylite.shutdown()` first.",
+                )
+            check_running_config(overrides, process.settings.config)
+            return Running(process.local, is_new=False)
         undo.callback(shutdown)
         if data_dir is None:
             process.temporary = Path(mkdtemp(prefix="raylite-"))  # no finalizer, which a fork would run

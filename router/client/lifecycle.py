@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import os
 import shutil
 import time
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
-from raylite.router.client.process import process
+from raylite.router.client.process import Options, process
 
 
 def init(
@@ -47,7 +47,8 @@ def init(
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
     `connect` calls `init` when necessary, so call `init` yourself only to pass options. The options `regions`, `wan`,
-    `cold`, `hibernate` and `retention` apply only when this call starts raylite.
+    `cold`, `hibernate` and `retention` apply only when this call starts raylite. After `ray.shutdown()`, a call without
+    arguments connects again with the previous options.
 
     Args:
         address: The address of a Ray cluster. It is ignored if this process has already called `ray.init`. By default,
@@ -77,8 +78,8 @@ def init(
         Unauthorized: This process does not have the secret token that the cluster uses for authentication.
         InvalidName: A region's name or coordinates are invalid.
         ParameterError: `cold`, `hibernate`, `retention`, `settings` or `placement` is invalid.
-        NotAllowed: This process was forked from a process that was already connected to raylite, or `settings` or
-            `placement` differs from the settings of the running system.
+        NotAllowed: This process uses Ray Client, or was forked from a process that was connected to raylite. Or
+            `settings` or `placement` differs from the settings of the running system.
         UnsupportedVersion: This release does not support the version of the cluster, a node or the stored data.
 
     Example:
@@ -89,37 +90,65 @@ def init(
     """
     if process.is_forked:
         raise NotAllowed(*FORKED)
-    overrides = setting_overrides(settings, placement)
-    with process.lock, ExitStack() as undo:
+    path = system.data_directory(data_dir) if data_dir else None
+    options = Options(
+        address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
+    )
+    with process.lock:
         if process.settings is not None:
-            if _is_same_cluster():
-                check_running_config(overrides, process.settings.config)
+            if process.is_connected:
+                check_running_config(options.overrides, process.settings.config)
                 return
-            process.started_ray = False  # that Ray has ended, and this one is the caller's
-            shutdown()
-        path, seconds = system.data_directory(data_dir), checked_hibernation(hibernate)
-        kept = checked_retention(retention)
-        names, places = parse(regions if regions is not None else DEFAULT)
+            if options == Options():  # `connect` must find the same databases as before
+                options = _previous_options()
+            forget_lost_cluster()
+        _connect(options)
+
+
+def _connect(options: Options) -> None:
+    """Join or start a system."""
+    path, seconds = system.data_directory(options.data_dir), checked_hibernation(options.hibernate)
+    kept = checked_retention(options.retention)
+    names, places = parse(options.regions if options.regions is not None else DEFAULT)
+    with ExitStack() as undo:
         undo.callback(shutdown)
-        embedded = _enter_ray(address, path, cold)
-        process.joined_as, process.cluster = os.getpid(), nodes.cluster_name()
-        virtual = names if embedded or regions is not None else ()
+        embedded = _enter_ray(options.address, path, options.cold)
+        _record_membership(options)
         start = partial(
             system.start_system,
-            virtual=virtual,
+            virtual=names if embedded or options.regions is not None else (),
             regions=places,
-            wan=wan,
-            cold=cold,
+            wan=options.wan,
+            cold=options.cold,
             hibernate_seconds=seconds,
             retention_seconds=kept,
-            overrides=overrides,
+            overrides=options.overrides,
         )
-        joined = system.running_settings() or _start(path, cold, start)
-        check_running_config(overrides, joined.config)
+        joined = system.running_settings() or _start(path, options.cold, start)
+        check_running_config(options.overrides, joined.config)
         process.settings = joined
         if process.node is not None:
             shut_down_at_exit()
         undo.pop_all()
+
+
+def _record_membership(options: Options) -> None:
+    process.joined_as = process.used_ray_as = os.getpid()
+    process.cluster, process.ray_address, process.options = nodes.cluster_name(), nodes.address(), options
+
+
+def _previous_options() -> Options:
+    """Return the options that lead back to the system that this process used before `ray.shutdown()`."""
+    if system.is_listening(process.ray_address):  # the program may have given the address to `ray.init` only
+        return replace(process.options, address=process.ray_address)
+    return process.options
+
+
+def forget_lost_cluster() -> None:
+    """Release what is left of the connection if `ray.shutdown()` has ended it."""
+    if process.settings is not None and not process.is_connected:
+        process.started_ray = False  # a newer connection to Ray belongs to the program
+        shutdown()
 
 
 def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
@@ -132,23 +161,33 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    path = system.data_directory(data_dir)
-    recorded = system.read_cluster_file(path)
-    lives = recorded is not None and recorded.lives
+    _join(system.data_directory(data_dir), through_ray=False)
+
+
+def join_for_handle(data_dir: str) -> None:
+    """As `join_running`, but also use the Ray cluster that this process is already in, as a Ray task does."""
+    _join(Path(data_dir), through_ray=nodes.is_connected())
+
+
+def _join(path: Path, *, through_ray: bool) -> None:
     with process.lock, ExitStack() as undo:
+        if process.is_connected:
+            return
+        forget_lost_cluster()
+        undo.callback(shutdown)
+        system.check_not_ray_client()
+        recorded = None if through_ray else system.read_cluster_file(path)
+        if through_ray or "RAY_ADDRESS" in os.environ or (recorded is not None and recorded.lives):
+            _enter_ray(None, path)
+            _record_membership(Options(data_dir=path))
+            process.settings = system.running_settings()
+        elif recorded is not None:
+            recorded.check_stopped(path)
         if process.settings is None:
-            undo.callback(shutdown)
-            if lives or "RAY_ADDRESS" in os.environ:
-                _enter_ray(None, path)
-                process.joined_as, process.cluster = os.getpid(), nodes.cluster_name()
-                process.settings = system.running_settings()
-            elif recorded is not None:
-                recorded.check_stopped(path)
-            if process.settings is None:
-                raise Unreachable(
-                    f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
-                )
-            undo.pop_all()
+            raise Unreachable(
+                f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
+            )
+        undo.pop_all()
 
 
 def shut_down_at_exit() -> None:
@@ -193,12 +232,13 @@ def _upload_embedded() -> final_upload.Report | None:
 
 def _leave() -> None:
     with process.lock:
-        for loop, runtime in list(process.runtimes.items()):
+        runtimes, process.runtimes = process.runtimes, {}
+        for loop, runtime in list(runtimes.items()):
             if loop is background.running:
                 background.run(runtime.close())
-            elif loop.is_running():  # the caller's own, which this thread may be
-                asyncio.run_coroutine_threadsafe(runtime.close(), loop)
-        process.runtimes.clear()
+            else:  # the program's own loop, which may be running on this thread
+                with suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(runtime.close_soon)
         process.settings = None
         if process.local is not None:
             background.run(process.local.stop(), limits.START_SECONDS)
@@ -215,6 +255,7 @@ def _leave() -> None:
                 system.forget_cluster_file(process.owned.path, node)
             process.owned.disown()
             process.owned = None
+        process.joined_as = 0
 
 
 def _remove(folder: Path) -> None:
@@ -232,14 +273,9 @@ def _remove(folder: Path) -> None:
 async def joined_settings() -> Settings:
     """Return the system's settings. Only a process that has yet to connect needs a thread for that."""
     joined = process.settings
-    if joined is None or process.is_forked or not _is_same_cluster():
+    if joined is None or process.is_forked or not process.is_connected:
         return await to_daemon_thread(settings)
     return joined
-
-
-def _is_same_cluster() -> bool:
-    """Return False if the program has connected to another Ray cluster since this process joined raylite."""
-    return process.local is not None or nodes.cluster_name() in ("", process.cluster)
 
 
 def settings() -> Settings:
@@ -256,11 +292,17 @@ def is_local() -> bool:
 
 def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
     """Connect this process to Ray. Return whether that started an embedded node."""
+    if process.used_ray_as not in (0, os.getpid()):  # Ray's threads outlive `ray.shutdown()`, but not a fork
+        raise NotAllowed(*FORKED)
     if nodes.is_connected():
         return False
-    process.started_ray = True
     address = address or os.environ.get("RAY_ADDRESS")
+    system.check_not_ray_client(address or "")
+    process.started_ray = True
     recorded = system.read_cluster_file(path)
+    if address is not None and recorded is not None and recorded.is_at(address) and recorded.lives:
+        system.join(recorded)  # with its token
+        return False
     if address == "local":
         data_format.check(path, system.absolute(cold))
         _start_node()

@@ -5,22 +5,43 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from weakref import WeakKeyDictionary
+from typing import Any
 
-from raylite.actors.cluster import system
+from raylite.actors.cluster import nodes, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.local import LocalSystem
+from raylite.policies import limits
+from raylite.policies.regions import Given
 from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
+
+
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `init`."""
+
+    address: str | None = None
+    data_dir: Path | None = None
+    regions: Given | None = None
+    wan: bool = False
+    cold: str = ""
+    hibernate: float = limits.HIBERNATE_SECONDS
+    retention: float = 0
+    overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Process:
     """This process's membership in a system.
 
     Attributes:
-        joined_as: The id of the process that connected, or 0 if no process has.
+        joined_as: The id of the process that connected, or 0 after `shutdown`.
+        used_ray_as: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
+        options: The arguments of the `init` call that connected.
+        ray_address: The address of the Ray cluster.
         cluster: The name of the Ray cluster. See `nodes.cluster_name`.
         lock: Held while the process connects or disconnects.
         settings: The system's settings, or None if the process is not connected.
@@ -30,11 +51,13 @@ class Process:
         local: The system that runs inside this process.
         around: Finds and calls actors, in the local system or through Ray.
         temporary: The directory to delete when the local system stops.
-        runtimes: The routing table and connections of each event loop.
+        runtimes: The routing table and connections of each event loop. Each connection to a system has a new dict.
     """
 
     def __init__(self) -> None:
-        self.joined_as = 0
+        self.joined_as = self.used_ray_as = 0
+        self.options = Options()
+        self.ray_address = ""
         self.cluster = ""
         self.lock = threading.RLock()
         self.settings: Settings | None = None
@@ -44,12 +67,17 @@ class Process:
         self.local: LocalSystem | None = None
         self.around: RaySurroundings = RaySurroundings()
         self.temporary: Path | None = None
-        self.runtimes: WeakKeyDictionary[asyncio.AbstractEventLoop, Runtime] = WeakKeyDictionary()
+        self.runtimes: dict[asyncio.AbstractEventLoop, Runtime] = {}
 
     @property
     def is_forked(self) -> bool:
         """Whether this state was inherited through `fork`, which copies neither Ray's threads nor raylite's."""
         return self.joined_as not in (0, os.getpid())
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the process has joined a system, and has neither left its Ray cluster nor changed to another."""
+        return self.settings is not None and (self.local is not None or nodes.cluster_name() == self.cluster)
 
 
 process = Process()

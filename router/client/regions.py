@@ -1,4 +1,4 @@
-"""Checks region names that a user gives against the running system."""
+"""Finds the client's own region, and checks the region names that a user gives."""
 
 from __future__ import annotations
 
@@ -8,6 +8,16 @@ from raylite.actors.cluster import nodes
 from raylite.actors.cluster.ray_actors import asked
 from raylite.policies.errors import InvalidName
 from raylite.policies.system import Settings
+
+
+def node_region(default: str) -> str:
+    """Return the region label of this process's node, or `default` if there is none. The call does not block."""
+    return (nodes.own_region_label() if nodes.is_connected() else "") or default
+
+
+def default_region(settings: Settings) -> str:
+    """Return the region of a client whose node has no region label: the first simulated region, if there is one."""
+    return next(iter(settings.virtual), nodes.NO_REGION)
 
 
 async def check_region(settings: Settings, region: str) -> None:

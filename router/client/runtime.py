@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from raylite.actors.cluster import nodes
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from weakref import WeakSet
+
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.system import Settings
 from raylite.router.client.admin import DatabaseAdmin
 from raylite.router.client.caller import Caller
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.handle_router import HandleRouter, SystemReference
+from raylite.router.client.regions import default_region, node_region
 from raylite.router.client.routing_table import RoutingTableWatcher
-from raylite.router.query.router import Router
 
 
 class Runtime:
@@ -20,22 +24,36 @@ class Runtime:
         settings: The system's settings.
         streams: Whether queries use direct connections. Otherwise they use Ray calls.
         around: Finds and calls actors. The default uses Ray.
+        is_local: Whether the system runs inside this process.
+
+    Attributes:
+        routers: The routers of the handles that use this runtime.
     """
 
     def __init__(
-        self, settings: Settings, *, streams: bool = True, around: RaySurroundings | None = None
+        self,
+        settings: Settings,
+        *,
+        streams: bool = True,
+        around: RaySurroundings | None = None,
+        is_local: bool = False,
     ) -> None:
         self.settings, self.streams, self.around = settings, streams, around or RaySurroundings()
         self.routing = RoutingTableWatcher(settings, self.around)
+        self.routers: WeakSet[HandleRouter] = WeakSet()
         self._callers: dict[str, Caller] = {}
+        data_dir = "" if is_local else settings.data_dir
+        self._system = SystemReference(
+            settings.system_id, data_dir, settings.config, default_region(settings)
+        )
+        self._is_closed = False
 
     async def open(self, entry: DatabaseEntry, region: str) -> AsyncDatabase:
         """Return a handle for a client in `region`."""
-        caller = self.caller(region)
+        router = HandleRouter(entry.name, self._system, region)
+        router.attach(self)
         self.routing.remember(entry)
-        router = Router(entry.name, region, caller, caller, self.settings.config)
-        admin = DatabaseAdmin(entry, self.settings.config, self.around, self.routing, self.open)
-        return AsyncDatabase(router, entry.database_id, admin)
+        return AsyncDatabase(router, entry.database_id, DatabaseAdmin(router, entry.database_id))
 
     def caller(self, region: str) -> Caller:
         """Return the caller that all clients in `region` share."""
@@ -46,13 +64,38 @@ class Runtime:
         return self._callers[region]
 
     async def close(self) -> None:
-        """Stop following the routing table, and close all connections."""
+        """Stop following the routing table, and close all connections. The handles become unusable."""
+        self._is_closed = True
         await self.routing.close()
-        for caller in self._callers.values():
+        for caller in list(self._callers.values()):
             await caller.close()
+
+    def close_soon(self) -> None:
+        """Start `close` from a callback on the event loop."""
+        self._is_closed = True
+        self._closing = asyncio.create_task(self.close())
+
+    async def close_with_loop(self, forget: Callable[[], object]) -> None:
+        """Arrange to call `forget` and close when the running loop ends. The handles can then move to another loop.
+
+        asyncio has no hook for the end of a loop, but `asyncio.run` closes asynchronous generators. It does so after
+        it has cancelled all tasks, so their cleanup code can still run queries.
+        """
+
+        async def lifetime() -> AsyncGenerator[None]:
+            try:
+                yield
+            finally:
+                forget()
+                if not self._is_closed:
+                    for router in list(self.routers):
+                        router.detach()
+                await self.close()
+
+        self._lifetime = lifetime()
+        await anext(self._lifetime)
 
 
 def own_region(settings: Settings) -> str:
     """Return this process's region: its node's label, or else the first simulated region."""
-    label = nodes.own_region_label() if nodes.is_connected() else ""
-    return label or next(iter(settings.virtual), "local")
+    return node_region(default_region(settings))

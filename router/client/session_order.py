@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from functools import partial
+
+import msgspec
 
 from raylite.actors.machine import boottime
 from raylite.actors.sqlite.authorizer import changes_rows
@@ -61,6 +64,17 @@ class SessionAsker:
         self._lock = SessionLock(router.name)
         self._foreign: BookmarkError | None = None
         self._seeing = threading.Lock()
+
+    def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
+        """Pickle what a copy in another process needs to see everything that this session has seen.
+
+        The in-doubt writes travel without their SQL, and the copy resolves them before its first query. They are read
+        before the bookmark, because another thread advances the bookmark before it removes a resolved write.
+        """
+        doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
+        arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
+        rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
+        return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
         """See `Asker.read`. D1 queries come from remote users, so they never run in this process."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, NoReturn, Self, TypeVar
 
 from raylite.actors import machine
 from raylite.actors.machine import boottime
@@ -19,6 +19,7 @@ from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
     Invalid,
+    NotAllowed,
     OutcomeUnknown,
     ParameterError,
     TransactionLost,
@@ -51,6 +52,10 @@ class AsyncSession(AsyncQueries):
 
     def __init__(self, asker: SessionAsker) -> None:
         self._asker = asker
+
+    def __repr__(self) -> str:
+        router, seen = self._asker.router, self.bookmark
+        return f"<session on {router.name} from {router.region}{f' at {seen}' if seen else ''}>"
 
     @property
     def asker(self) -> Asker:
@@ -122,14 +127,20 @@ class TransactionAsker:
     """
 
     def __init__(self, session: SessionAsker) -> None:
-        self._router, self._seconds, self._session = session.router, session.seconds, session
+        self.router, self._seconds, self._session = session.router, session.seconds, session
         self.database_id, self.config = session.database_id, session.config
         self.database_name = session.router.name
         self._name, self._steps = machine.here.token(_NAME_BYTES), 0
         self._lock, self._callers = asyncio.Lock(), 0
         self._lost: Error | None = None
-        self._interrupted = TransactionLost(self._router.name, "the client interrupted a running statement")
+        self._interrupted = TransactionLost(self.router.name, "the client interrupted a running statement")
         self.is_over = self._commits = False
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling a transaction or one of its statements",
+            "A transaction cannot leave its process. Commit it, and pass the database or session instead.",
+        )
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
         """Return None, because a transaction's reads run on the writer's connection."""
@@ -172,7 +183,7 @@ class TransactionAsker:
                 await self._lock.acquire()
         except TimeoutError:
             raise Unreachable(
-                f"database {self._router.name!r}",
+                f"database {self.router.name!r}",
                 "the query timed out waiting for an earlier query in the same transaction",
                 "Wait for the earlier query to finish, then try again.",
             ) from None
@@ -182,7 +193,7 @@ class TransactionAsker:
         """Roll back, so that later queries and the commit raise `TransactionLost`."""
         if not self.is_over and not self._commits:
             self._leave()
-            self._lost = TransactionLost(self._router.name, reason)
+            self._lost = TransactionLost(self.router.name, reason)
 
     async def commit(self, seconds: float | None) -> None:
         """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
@@ -206,7 +217,7 @@ class TransactionAsker:
         """Send ROLLBACK if the transaction has begun."""
         if self._steps:
             query = self._query(Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CLOSE_SECONDS)
-            reply = self._router.begin(query).reply
+            reply = self.router.begin(query).reply
             reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
     def _query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
@@ -229,7 +240,7 @@ class TransactionAsker:
         self._commits = mode is Mode.COMMIT
         reply, request = None, None
         try:
-            request = self._router.begin(self._query(mode, statements, seconds))
+            request = self.router.begin(self._query(mode, statements, seconds))
             reply = await request.reply
             self._session.saw(reply.answer.bookmark)
             asked = asked_of(reply)
@@ -261,7 +272,7 @@ class TransactionAsker:
                 self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
-            self._lost = TransactionLost(self._router.name, reason)
+            self._lost = TransactionLost(self.router.name, reason)
             # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
             raise self._lost from (None if isinstance(error, OutcomeUnknown) else error)
         self._lost = None
@@ -279,6 +290,9 @@ class AsyncTransaction(AsyncQueries):
 
     def __init__(self, asker: TransactionAsker) -> None:
         self._asker = asker
+
+    def __repr__(self) -> str:
+        return f"<{'finished ' if self.is_over else ''}transaction on {self._asker.database_name}>"
 
     @property
     def asker(self) -> TransactionAsker:

@@ -116,8 +116,13 @@ class AsyncPast(AsyncQueries):
         bookmark: The bookmark of the state that the view shows.
     """
 
+    _asker: PrimaryAsker
+
     def __init__(self, asker: PrimaryAsker, bookmark: str) -> None:
         self._asker, self.bookmark = asker, bookmark
+
+    def __repr__(self) -> str:
+        return f"<past state of {self._asker.router.name} at {self.bookmark}>"
 
     @property
     def asker(self) -> Asker:

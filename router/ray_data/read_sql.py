@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylite.router.client import api
 from raylite.router.client.parameters import Bindable, values
+from raylite.router.client.sync import Database
 from raylite.router.ray_data.partitions import plan
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 def read_sql(
     sql: str,
-    database: str,
+    database: str | Database,
     *,
     params: Sequence[Bindable] = (),
     parallelism: int = 1,
@@ -34,7 +35,7 @@ def read_sql(
 
     Args:
         sql: A `SELECT` statement.
-        database: The database's name.
+        database: The database's name, or a handle for it.
         params: The values for the statement's parameters.
         parallelism: The maximum number of blocks, from 1 to 10,000.
         column: The numeric column whose range is divided into equal intervals, one for each block. The default is the
@@ -57,7 +58,7 @@ def read_sql(
     """
     from raylite.router.ray_data.dataset import dataset  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 
-    handle = api.connect(database)
+    handle = database if isinstance(database, Database) else api.connect(database)
     if not regions and parallelism > 1:
         info = handle.info()
         regions = info.replicas or (info.region,)

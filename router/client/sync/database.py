@@ -40,22 +40,29 @@ class Database(Queries):
     Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
     `with_session` to read from replicas. The methods block, so use `AsyncDatabase` on an event loop.
 
+    A handle can be pickled, and so passed to a Ray task or actor. The copy connects on first use, in the receiver's
+    region.
+
     A failed call raises a subclass of `Error`. After `OutcomeUnknown`, `PartlyApplied` or `OutcomeNotKept`, a write
     may have taken effect, and the error's `may_have_applied` attribute is true. After any other `Error`, nothing was
     applied. A write that is interrupted by Ctrl-C may also have taken effect.
 
     Attributes:
         name: The database's name.
-        region: The client's region, which determines the nearest replica.
     """
 
     def __init__(self, inner: AsyncDatabase) -> None:
         super().__init__(inner.asker, inner.seconds)
         self._inner = inner
-        self.name, self.region = inner.name, inner.region
+        self.name = inner.name
 
     def __repr__(self) -> str:
         return repr(self._inner)
+
+    @property
+    def region(self) -> str:
+        """The client's region, which determines the nearest replica."""
+        return self._inner.region
 
     @property
     def _maintenance_seconds(self) -> float:
@@ -406,6 +413,12 @@ class Database(Queries):
         seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.import_file(path, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
+
+    def close(self) -> None:
+        """Do nothing. All handles share the process's connections, which `raylite.shutdown` closes.
+
+        The method exists for `contextlib.closing` and for code that was written for other database libraries.
+        """
 
     def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors, without waking a hibernating database.

@@ -24,6 +24,9 @@ class Past(Queries):
         self._inner = inner
         self.bookmark = inner.bookmark
 
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
     def prepare(self, sql: str) -> Statement:
         """Create a statement that reads the past state. A statement that writes raises `NotAllowed` when it runs.
 

@@ -26,11 +26,17 @@ class Session(Queries):
     read or written before, but a read can miss recent writes of other clients.
 
     Threads may share a session. The session runs one query at a time, in the order of the calls.
+
+    A session can be pickled, and so passed to a Ray task or actor. The copy reads in the receiver's region, and sees
+    everything that the session had seen when it was pickled. From then on, the two sessions are independent.
     """
 
     def __init__(self, inner: AsyncSession, seconds: float) -> None:
         super().__init__(inner.asker, seconds)
         self._inner = inner
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
 
     @property
     def bookmark(self) -> str:

@@ -38,6 +38,9 @@ class Transaction(Queries):
         super().__init__(inner.asker, seconds)
         self._inner = inner
 
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
     def __del__(self) -> None:
         """Roll back an abandoned transaction at once, because other writes wait for it."""
         if not self._inner.is_over:

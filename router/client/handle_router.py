@@ -1,0 +1,138 @@
+"""The router of a database handle. It can be pickled, and it connects to the receiver's event loop on first use.
+
+Unpickling must not wait for anything: Ray unpickles arguments under a lock that the replies to its calls also need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Self
+
+import msgspec
+
+from raylite.policies.config import Config
+from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.transfer import TransferReply, TransferRequest
+from raylite.router.client.caller import Caller
+from raylite.router.client.regions import node_region
+from raylite.router.query.ports import Route
+from raylite.router.query.router import Router
+
+if TYPE_CHECKING:
+    from raylite.router.client.runtime import Runtime
+
+
+class SystemReference(msgspec.Struct, frozen=True):
+    """What a pickled handle says about its system. It holds no secret: the receiver needs its own access.
+
+    Attributes:
+        system_id: The system's id.
+        data_dir: The data directory, or "" for a local system, which other processes cannot join.
+        config: The system's timeouts and limits.
+        default_region: The region of a client whose node has no region label.
+    """
+
+    system_id: str
+    data_dir: str
+    config: Config
+    default_region: str
+
+
+class HandleRouter(Router):
+    """A router that is detached after unpickling and after its event loop has ended. Its next query attaches it.
+
+    Args:
+        name: The database's name.
+        system: The system that has the database.
+        region: The client's region. The default is the region of this process's node.
+    """
+
+    def __init__(self, name: str, system: SystemReference, region: str = "") -> None:
+        detached = _Detached(self)
+        super().__init__(
+            name, region or node_region(system.default_region), detached, detached, system.config
+        )
+        self._system, self._given_region = system, region
+        self._runtime: Runtime | None = None
+
+    def __reduce__(self) -> tuple[type[Self], tuple[str, SystemReference]]:
+        return type(self), (self.name, self._system)
+
+    def attach(self, runtime: Runtime) -> None:
+        """Send queries through the connections of an event loop."""
+        self.region = self._given_region or node_region(self._system.default_region)
+        self._runtime = runtime
+        self._use(runtime.caller(self.region))
+        runtime.routers.add(self)
+
+    def detach(self) -> None:
+        """Stop using the connections of an event loop that is ending."""
+        self._runtime = None
+        self._use(_Detached(self))
+
+    async def runtime(self) -> Runtime:
+        """Return the runtime that the router is attached to. Join the system and attach if necessary.
+
+        Raises:
+            NotAllowed: This process cannot use the handle's system.
+            Unreachable: The system is not running.
+        """
+        if self._runtime is not None:
+            return self._runtime
+        from raylite.router.client.connecting import runtime_of  # noqa: PLC0415 - that module creates routers
+
+        runtime = await runtime_of(self._system)
+        self.attach(runtime)
+        return runtime
+
+    def _use(self, ports: Caller | _Detached) -> None:
+        """Replace the transport and the directory, also for the requests in progress."""
+        self._transport = self._destination.transport = ports
+        self._directory = self._destination.directory = ports
+
+
+class _Detached:
+    """The `Transport` and `Directory` of a detached router. A request for a route or an actor attaches the router."""
+
+    def __init__(self, router: HandleRouter) -> None:
+        self._router = router
+
+    async def _caller(self) -> Caller:
+        return (await self._router.runtime()).caller(self._router.region)
+
+    async def route(self, name: str) -> Route:
+        return await (await self._caller()).route(name)
+
+    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+        return await (await self._caller()).ask(actor, query, seconds)
+
+    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+        return await (await self._caller()).request(actor, request, seconds)
+
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def known(self, name: str) -> None:
+        """No route is cached."""
+
+    def near(self, route: Route) -> None:
+        """No replica file is open."""
+
+    def start(self, actor: str, query: Query) -> None:
+        """No connection is open."""
+
+    def ask_blocking(self, actor: str, query: Query, seconds: float) -> None:
+        """No connection is open."""
+
+    def cancel(self, actors: Sequence[str], number: int) -> None:
+        """The query stops at its timeout."""
+
+    def responded(self, name: str) -> None:
+        """There is no lookup budget to refund."""
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """The next session read repeats the request."""
+
+    async def missed(self, name: str) -> None:
+        """The next query reports the primary."""
