@@ -18,7 +18,7 @@ from raylite.policies.catalogue import Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
-from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_current_lag
 from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
 from raylite.router.client.handle_router import HandleRouter
@@ -118,4 +118,4 @@ async def statuses_of(actors: Sequence[str], around: RaySurroundings) -> tuple[A
     """Return the status of each actor that responds."""
     asked = [remote(Service, around.call, actor, limits.STATUS_SECONDS).status() for actor in actors]
     found = await asyncio.gather(*asked, return_exceptions=True)
-    return tuple(one for one in found if isinstance(one, ActorStatus))
+    return with_current_lag(one for one in found if isinstance(one, ActorStatus))

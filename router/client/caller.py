@@ -53,7 +53,7 @@ class Caller:
         self._routes = RouteCache(routing, region, settings.regions)
         self._routing, self._replica_requests = routing, ReplicaRequests(self._call)
         self._pool = ConnectionPool(settings, region, around, self._routes.round_trips)
-        self._replicas = LocalReplicas(settings, routing, region)
+        self._replicas = LocalReplicas(settings, routing, region, self._call)
         self.near = self._replicas.get  # bound here, which saves a call in every in-process read
         self._cancels: set[asyncio.Task[None]] = set()
         self._process = os.getpid()
@@ -159,4 +159,4 @@ class Caller:
         await asyncio.gather(*self._cancels)
         await self._replica_requests.close()
         await self._pool.close()
-        self._replicas.close()
+        await self._replicas.close()

@@ -9,11 +9,13 @@ from typing import Final
 
 from raylite.actors.machine import boottime
 from raylite.actors.replica.near import NearCopy
+from raylite.actors.rpc import Call
 from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
 from raylite.policies.lru import SqlCache
 from raylite.policies.system import Settings, copy_directory
+from raylite.router.client.read_reports import ReadReporter
 from raylite.router.client.routing_table import RoutingTableWatcher
 from raylite.router.query.ports import Route
 
@@ -34,10 +36,11 @@ class _Found:
 class LocalReplicas:
     """Open replica files by database id, not by name: a deleted database's name can be reused."""
 
-    def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str) -> None:
+    def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str, call: Call) -> None:
         self._settings, self._routing, self._region = settings, routing, region
         self._copies: SqlCache[_Found] = SqlCache(_REMEMBERED_DATABASES)
         self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._reporter = ReadReporter(call)
 
     def get(self, route: Route) -> NearCopy | None:
         """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
@@ -53,11 +56,15 @@ class LocalReplicas:
             return None
         if found is not None and found.actor == actor:
             if found.copy is not None and found.copy.lives:
+                if found.copy not in self._reporter.watched:
+                    self._reporter.watch(found.copy, actor, route.database_id)
                 return found.copy
             if now < found.until:
                 return None
         copy, called_at = self._find(route.database_id, actor), found.called_at if found else now
         self._copies.put(route.database_id, _Found(actor, copy, now + limits.NEAR_SECONDS, called_at))
+        if copy is not None:
+            self._reporter.watch(copy, actor, route.database_id)
         return copy
 
     def _find(self, database_id: str, actor: str) -> NearCopy | None:
@@ -68,8 +75,9 @@ class LocalReplicas:
         directory = copy_directory(database_id, f"replica-{self._region}")
         return NearCopy.find(node_directory(settings.data_dir, settings.virtual) / directory, settings.config)
 
-    def close(self) -> None:
-        """Close all replica files."""
+    async def close(self) -> None:
+        """Report the last reads, and close all replica files."""
+        await self._reporter.close()
         with contextlib.suppress(KeyError):
             while True:
                 if (copy := self._copies.popitem()[1].copy) is not None:
