@@ -19,10 +19,8 @@ from raylite.router.client.catalogue import PAGE_DATABASES
 
 T = TypeVar("T")
 
-CONCURRENCY: Final = 16
-"""The default number of databases in progress. It hides the round trips and leaves capacity for other clients."""
-MAX_CONCURRENCY: Final = 256
-"""Each database in progress must be awake, so this stays well below the default capacity of a host."""
+CONCURRENCY: Final = limits.FAN_OUT_DATABASES
+MAX_CONCURRENCY: Final = limits.FAN_OUT_MAX_DATABASES
 RETRY_SECONDS: Final = 60.0
 """No attempt starts later than this after the first. It outlasts a failover and the restart of a full host."""
 BACKOFF: Final = Backoff(0.1, 5.0)

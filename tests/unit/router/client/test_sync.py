@@ -256,13 +256,18 @@ def test_a_lost_answer_is_unknown_and_within_its_time(world: World) -> None:
     assert time.monotonic() - began < SOON
 
 
-def test_what_a_program_s_former_event_loops_had_is_given_back() -> None:
-    """Each `asyncio.run` left its connections open for as long as the process lived."""
+def test_runtimes_of_ended_event_loops_are_released() -> None:
     settings = Settings("system", "data", b"key", Regions())
-    for _ in range(3):
-        asyncio.run(connecting._runtime(settings))  # pyright: ignore[reportPrivateUsage]
-    assert len(process.runtimes) == 1  # pyright: ignore[reportPrivateUsage]
-    process.runtimes.clear()  # pyright: ignore[reportPrivateUsage]
+
+    async def open_without_tasks() -> None:
+        await (await connecting._runtime(settings)).routing.close()
+
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(open_without_tasks())
+    loop.close()  # without `shutdown_asyncgens`
+    assert list(process.runtimes) == [loop]
+    asyncio.run(connecting._runtime(settings))
+    assert not process.runtimes
 
 
 def test_a_coroutine_that_exits_ends_its_caller_alone(background: Background) -> None:
