@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import secrets
 import shutil
 import signal
@@ -13,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -27,7 +29,7 @@ from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, Recovery
 from raylite.policies.regions import DEFAULT, Regions, parse
-from raylite.policies.system import checked_hibernation, checked_retention
+from raylite.policies.system import Settings, checked_hibernation, checked_retention
 from raylite.router.cli.progress import steps
 from raylite.router.client.moments import as_text
 
@@ -68,23 +70,53 @@ class Recovered(msgspec.Struct, frozen=True):
     unnamed: list[str]
 
 
+class _StartOptions(msgspec.Struct, frozen=True):
+    """The options of `up`. One that the user did not give is empty, zero or, for `hibernate_seconds`, None."""
+
+    regions: str
+    cold: str
+    hibernate_seconds: float | None
+    retention_seconds: float
+    wan: bool
+    overrides: Mapping[str, float | str] | None
+
+    def check(self, running: Settings) -> None:
+        """Raise `NotAllowed` if a given option differs from the running system, which would ignore the option."""
+        check_running_config(self.overrides, running.config)
+        differs = {
+            "--regions": self.regions and parse(self.regions)[0] != running.virtual,
+            "--cold": self.cold and system.absolute(self.cold) != (running.cold or system.COLD_OFF),
+            "--hibernate": self.hibernate_seconds is not None
+            and self.hibernate_seconds != running.hibernate_seconds,
+            "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
+            "--wan": self.wan and not running.wan,
+        }
+        if changed := [option for option, is_different in differs.items() if is_different]:
+            raise NotAllowed(
+                f"changing {' and '.join(changed)} while raylite is running",
+                "Stop raylite, then start it with the new options.",
+            )
+
+
 def up(
     data_dir: Path | None,
     regions: str,
     cold: str,
-    hibernate: float,
+    hibernate: float | None,
     retention: float,
     *,
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
     """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
-    seconds, kept = checked_hibernation(hibernate), checked_retention(retention)
+    seconds = checked_hibernation(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
+    kept = checked_retention(retention)
+    options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
     path = system.data_directory(data_dir)
     data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
-        _check_running(recorded, overrides)
+        _check_running(recorded, options)
         return _facts(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         checked_config(overrides, DataDirectory(path).read_config())
@@ -92,7 +124,7 @@ def up(
     def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> bool:
         settings = system.running_settings()  # None if that cluster was restarted
         if settings is not None:
-            check_running_config(overrides, settings.config)
+            options.check(settings)
         else:
             system.start_system(
                 directory,
@@ -110,7 +142,7 @@ def up(
     return _facts(path, system.read_cluster_file(path), started=is_new)
 
 
-def _check_running(cluster: ClusterFile, overrides: Mapping[str, float | str] | None) -> None:
+def _check_running(cluster: ClusterFile, options: _StartOptions) -> None:
     """Raise `UnsupportedVersion` if a running cluster has another version, `NotAllowed` if it has other settings."""
     try:
         system.join(cluster)
@@ -118,8 +150,8 @@ def _check_running(cluster: ClusterFile, overrides: Mapping[str, float | str] | 
     finally:
         system.leave()
     if settings is not None:
-        check_running_config(overrides, settings.config)
-    elif overrides:
+        options.check(settings)
+    elif options.overrides:
         raise NotAllowed(
             "changing settings while the Ray cluster is running",
             "Run `raylite down`, then repeat the command.",
@@ -292,6 +324,9 @@ TEMP_PREFIX = "raylite-"
 START_SECONDS = 60.0
 STOP_SECONDS = 15.0
 POLL_SECONDS = 0.1
+_PORTS = range(20_000, 32_768)
+"""Above the ports of Ray's workers, and below those that Linux assigns to outgoing connections and to port 0."""
+_PORT_PROBES = 200
 
 
 def start_head(data_dir: Path) -> ClusterFile:
@@ -302,7 +337,7 @@ def start_head(data_dir: Path) -> ClusterFile:
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
     temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX)
-    ports = free_ports(4)
+    ports = free_ports(4, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
@@ -356,13 +391,26 @@ def remove_left_over(temp_dir: str, seconds: float = 0.0) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now, all different."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
+def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
+    """Return different ports that are free on both `host` and loopback.
+
+    Ray binds some of them only seconds later. A port that the kernel had chosen could be assigned again meanwhile.
+    """
+    candidates = random.SystemRandom().sample(_PORTS, _PORT_PROBES)
+    ports = list(islice((port for port in candidates if _is_free(host, port)), count))
+    if len(ports) < count:
+        raise Error(f"There are too few free ports from {_PORTS[0]} to {_PORTS[-1]} on {host}.")
+    return ports
+
+
+def _is_free(host: str, port: int) -> bool:
+    try:
+        for address in {host, ray_node.LOOPBACK}:
+            with socket.socket() as probe:
+                probe.bind((address, port))
+    except OSError:
+        return False
+    return True
 
 
 def descendants(pid: int) -> Iterator[int]:

@@ -173,7 +173,7 @@ async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
         async with asyncio.timeout(REPLICAS_SECONDS):
             while True:
                 info = await database.info()
-                if regions <= {one.region for one in info.actors if one.lag_ms is not None}:
+                if regions <= {one.region for one in info.actors if one.confirm_lag_ms is not None}:
                     return
                 await asyncio.sleep(limits.RETRY_SECONDS)
 
@@ -253,7 +253,7 @@ def as_text(
         "queries": {f"{region} by {server}": count for (region, server), count in tally.queries.items()},
         "write_ms_median": {region: statistics.median(found) for region, found in tally.write_ms.items()},
         "read_ms_median": {region: statistics.median(found) for region, found in tally.read_ms.items()},
-        "confirm_lag_ms": {one.region: one.lag_ms for one in statuses if one.role == "replica"},
+        "confirm_lag_ms": {one.region: one.confirm_lag_ms for one in statuses if one.role == "replica"},
         "copies": [
             {"actor": one.actor, "bookmark": one.bookmark, "digest": one.digest, "problems": one.problems}
             for one in copies
@@ -300,7 +300,7 @@ def _lags(statuses: Sequence[ActorStatus]) -> Table:
     table = Table("replica", "lag (ms)", title="Replication lag")
     for one in statuses:
         if one.role == "replica":
-            table.add_row(one.region, "" if one.lag_ms is None else f"{one.lag_ms:.1f}")
+            table.add_row(one.region, "" if one.confirm_lag_ms is None else f"{one.confirm_lag_ms:.1f}")
     return table
 
 

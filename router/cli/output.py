@@ -39,7 +39,7 @@ def problem(error: Error) -> None:
 
 def note(text: str) -> None:
     """Print a remark on standard error."""
-    problems.print(text, highlight=False, soft_wrap=True)
+    problems.print(text, soft_wrap=True)
 
 
 def understood_time(moment: str | None) -> None:
@@ -54,7 +54,7 @@ def show(facts: dict[str, object], *, as_json: bool) -> None:
         print_json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{label(name)}: {escape(in_words(value))}", highlight=False, soft_wrap=True)
+        console.print(f"{label(name)}: {escape(in_words(value))}", soft_wrap=True)
 
 
 def label(key: str) -> str:
@@ -80,9 +80,9 @@ def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
     if as_json:
         print_json({what: list(found)})
         return
-    console.print(f"{label(what)}: {'' if found else 'none'}", highlight=False)
+    console.print(f"{label(what)}: {'' if found else 'none'}")
     for one in found:
-        console.print(f"  {escape(one)}", highlight=False)
+        console.print(f"  {escape(one)}")
 
 
 def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
@@ -94,7 +94,7 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "
             [label(key) for key in rows[0]], ([*map(in_words, row.values())] for row in rows), console.file
         )
     else:
-        console.print(empty, highlight=False)
+        console.print(empty)
 
 
 def print_json(value: object) -> None:

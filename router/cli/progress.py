@@ -20,7 +20,7 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
-from raylite.router.cli.escaping import escape_message
+from raylite.router.cli.escaping import escape, escape_message
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -57,8 +57,8 @@ def steps(title: str) -> Generator[Callable[[str], None]]:
     """A line that says which step is under way and for how long; the given function names the next step."""
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
     with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
-        task = progress.add_task(title, total=None)
-        yield lambda step: progress.update(task, description=f"{title}: {step}")
+        task = progress.add_task(escape(title), total=None)
+        yield lambda step: progress.update(task, description=escape(f"{title}: {step}"))
 
 
 @contextmanager
@@ -72,10 +72,10 @@ def moving(title: str) -> Generator[Callable[[Step], None]]:
         TimeElapsedColumn(),
     )
     with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
-        task = progress.add_task(title, total=None)
+        task = progress.add_task(escape(title), total=None)
 
         def tell(step: Step) -> None:
-            name = f"{title}: {step.name}"
+            name = escape(f"{title}: {step.name}")
             progress.update(task, description=name, completed=step.done, total=step.total or None)
 
         yield tell

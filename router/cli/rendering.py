@@ -48,6 +48,11 @@ class _Layout:
             return [display(value) for value in row]
         return [self.null if value is None else display(value) for value in row]
 
+    def plain(self, value: Value) -> str:
+        if isinstance(value, str):
+            return value if self.width is None else escape(value)
+        return (self.null or "") if value is None else display(value)
+
 
 def render(
     columns: Sequence[str],
@@ -62,8 +67,8 @@ def render(
 ) -> int:
     """Print the result of one statement.
 
-    `table`, `line`, `list` and `markdown` are for reading: they show NULL and escape control characters. `csv` and
-    `tsv` are for programs: they keep every character, unless the file is a terminal. The JSON modes are always exact.
+    `table`, `line` and `markdown` are for reading: they show NULL and escape control characters. `csv`, `tsv` and
+    `list` are for programs: they keep every character, unless the file is a terminal. The JSON modes are always exact.
 
     Args:
         columns: The column names, which may repeat. A statement without columns prints nothing.
@@ -205,10 +210,8 @@ def _line(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
 
 
 def _list(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    if layout.headers:
-        yield layout.separator.join(map(escape, layout.columns))
-    for row in rows:
-        yield layout.separator.join(layout.cells(row))
+    for row in chain([layout.columns] if layout.headers else [], rows):
+        yield layout.separator.join(map(layout.plain, row))
 
 
 _MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
@@ -229,10 +232,8 @@ def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator
     needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
 
     def field(value: Value) -> str:
-        if not isinstance(value, str):
-            return (layout.null or "") if value is None else display(value)
-        text = value if layout.width is None else escape(value)
-        return '"' + text.replace('"', '""') + '"' if not text or needs_quotes(text) else text
+        text = layout.plain(value)
+        return '"' + text.replace('"', '""') + '"' if value == "" or needs_quotes(text) else text
 
     for row in chain([layout.columns] if layout.headers else [], rows):
         yield delimiter.join(map(field, row))
@@ -292,7 +293,7 @@ _RENDERERS: Final[dict[str, Callable[[_Layout, Iterator[Row]], Iterator[str]]]] 
 MODES: Final = {
     "table": "Aligned columns. Long values are folded in a terminal, and stay on one line in a pipe.",
     "line": "One line for each value, and an empty line between rows.",
-    "list": "One line for each row, with | between the values.",
+    "list": "Values between | characters, without quotes. NULL is an empty field.",
     "markdown": "A Markdown table.",
     "csv": 'Comma-separated values. NULL is an empty field, and the empty text is "".',
     "tsv": "Like csv, with tabs between the fields.",

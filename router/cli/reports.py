@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from types import MappingProxyType
 from typing import Final
@@ -21,6 +21,7 @@ from raylite.policies.config import format_setting
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, UnderWay
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
+from raylite.router.cli.escaping import escape
 from raylite.router.cli.insights import Insight
 from raylite.router.cli.output import in_words, label, note, print_json, table
 from raylite.router.cli.progress import console
@@ -38,7 +39,7 @@ from raylite.router.cli.wording import (
 from raylite.router.client.database import DatabaseInfo, info_of, running_actors
 
 _SHOWN = 200
-"""Characters of a statement in a table."""
+"""The characters of a statement that a terminal shows."""
 _LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
 
@@ -75,37 +76,36 @@ def databases(
         shown.add_row(*map(in_words, row.values()))
     console.print(shown)
     if any(one.on_demand for one in entries):
-        console.print("* The replica starts at the first session read in its region.", highlight=False)
+        console.print("* The replica starts at the first session read in its region.")
 
 
-def info(found: DatabaseInfo, *, as_json: bool) -> None:
-    """One database, and its actors."""
+def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> None:
+    """Print one database and its actors. `starting` has the actors that are not expected to respond yet."""
     if as_json:
         print_json(msgspec.to_builtins(found))
         return
     size = "".join([f", {decimal(one.database_bytes)}" for one in found.actors if one.database_bytes])
-    console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}", highlight=False)
+    console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}")
     if found.fork is not None:
         console.print(
             f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}",
-            highlight=False,
             soft_wrap=True,
         )
     if found.placement != "auto":
-        console.print(f"Placement: {found.placement}", highlight=False)
+        console.print(f"Placement: {found.placement}")
     if found.asleep:
         console.print("The database is hibernating. The next query wakes it.")
         return
     if found.host:
-        console.print(f"The primary runs in {found.host}.", highlight=False)
+        console.print(f"The primary runs in {found.host}.")
     if found.on_demand:
         regions = ", ".join(found.on_demand)
-        console.print(f"Replicas that start at the first session read: {regions}", highlight=False)
+        console.print(f"Replicas that start at the first session read: {regions}")
     console.print(actors(found.actors))
     answering = {one.actor for one in found.actors}
     for one in running_actors(found):
         if one not in answering:
-            console.print(not_responding(one), style="red")
+            console.print(not_responding(one, starting), style="" if one in starting else "red")
 
 
 def insights(found: Sequence[Insight], *, as_json: bool) -> None:
@@ -114,13 +114,16 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
         print_json(found)
         return
     measures = ("runs", "mean\n(ms)", "slowest\n(ms)", "rows\nread", "rows\nwritten")
-    shown = Table("query", *[Column(name, justify="right") for name in measures])
+    shown = Table(
+        Column("query", overflow="fold"),
+        *[Column(name, justify="right", overflow="fold") for name in measures],
+    )
     for one in found:
         text = Text("\n").join(
             [
-                Text(printable(one.text)[:_SHOWN]),
-                *[Text(f"Query plan: {printable(scan)}", "yellow") for scan in one.scans],
-                *([Text(f"Suggested index: {printable(one.index)}", "green")] if one.index else []),
+                Text(_statement(one.text)),
+                *[Text(f"Query plan: {escape(scan)}", "yellow") for scan in one.scans],
+                *([Text(f"Suggested index: {escape(one.index)}", "green")] if one.index else []),
             ]
         )
         figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
@@ -135,11 +138,17 @@ def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
             "id": f"{one.number:x}" if one.number else "",
             "seconds": round(one.seconds, 1),
             "actor": one.actor,
-            "sql": one.sql if as_json else printable(one.sql)[:_SHOWN],
+            "sql": one.sql if as_json else _statement(one.sql),
         }
         for one in found
     ]
     table(rows, as_json=as_json, empty="No queries are running.")
+
+
+def _statement(sql: str) -> str:
+    """Return a statement on one line. Only a terminal gets a shortened one."""
+    line = printable(sql)
+    return f"{line[:_SHOWN]}..." if console.is_terminal and len(line) > _SHOWN else line
 
 
 def system(found: SystemStatus, *, as_json: bool) -> None:
@@ -148,19 +157,21 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         print_json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
         return
     for actor in found.missing:
-        console.print(not_responding(actor), style="bold red", highlight=False)
+        console.print(
+            not_responding(actor, found.starting), style="" if actor in found.starting else "bold red"
+        )
     console.print(actors(found.actors, found.homes, console.width))
     if hosts := [one for one in found.actors if one.role == "host"]:
         guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
-        console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}", highlight=False)
+        console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}")
     if found.hosted:
-        console.print(f"Databases in hosts (not listed above): {found.hosted:,}", highlight=False)
+        console.print(f"Databases in hosts (not listed above): {found.hosted:,}")
     if found.asleep:
-        console.print(f"Hibernating databases (not listed above): {found.asleep:,}", highlight=False)
+        console.print(f"Hibernating databases (not listed above): {found.asleep:,}")
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
-        console.print(f"Changed settings: {changed}", highlight=False)
-    console.print(fault_tolerance(found.tolerated_nodes), highlight=False)
+        console.print(f"Changed settings: {changed}")
+    console.print(fault_tolerance(found.tolerated_nodes))
     if found.crowded:
         console.print(
             "Some databases have several followers on one node, although other nodes are available. "
@@ -180,13 +191,12 @@ def recovered(found: Recovered, *, as_json: bool) -> None:
         print_json(msgspec.to_builtins(found))
         return
     for one in found.databases:
-        console.print(str(one), highlight=False, soft_wrap=True)
+        console.print(str(one), soft_wrap=True)
     console.print(_LATER_WRITES_LOST)
     for unnamed in found.unnamed:
         console.print(
             f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
             "Its data remains in cold storage.",
-            highlight=False,
         )
 
 
@@ -196,7 +206,7 @@ def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
     if as_json:
         print_json(msgspec.to_builtins(one))
         return
-    console.print(str(one), highlight=False, soft_wrap=True)
+    console.print(str(one), soft_wrap=True)
     console.print(_LATER_WRITES_LOST)
 
 
@@ -261,9 +271,9 @@ def executed(found: Executed, *, as_json: bool) -> None:
         changes = sum(one.result.meta.changes for one in found.tables)
         meta = found.tables[-1].result.meta
         done = f"{counted(len(found.tables), 'statement')}, {counted(changes, 'row')} changed"
-        console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})", highlight=False)
+        console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})")
     if found.bookmark:
-        console.print(f"bookmark: {found.bookmark}", highlight=False, soft_wrap=True)
+        console.print(f"bookmark: {found.bookmark}", soft_wrap=True)
 
 
 def _result(one: ResultTable, bookmark: str) -> dict[str, object]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
@@ -21,19 +21,19 @@ from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
-from raylite.policies.errors import QueryNotFound
+from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.replication import Replication
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
-from raylite.router.cli import migrations
+from raylite.router.cli import migrations, output
 from raylite.router.cli.progress import kept_from_others, moving, steps
 from raylite.router.cli.results import ResultTable, fetch_table, tables_of
 from raylite.router.client import api
 from raylite.router.client.admin import statuses_of
 from raylite.router.client.background import background
-from raylite.router.client.database import DatabaseInfo, run_script
+from raylite.router.client.database import DatabaseInfo, run_script, running_actors
 from raylite.router.client.followers import rebalance, recover, replace_follower
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
@@ -46,7 +46,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
     databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
     those that differ from their defaults; hosted: see `Overview`; guests: the guests that `CliSession.activity` chose,
-    by host."""
+    by host; starting: the replicas among `missing` whose process has not started."""
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -57,6 +57,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     settings: dict[str, float | str] = {}
     hosted: int = 0
     guests: dict[str, list[ActorStatus]] = {}
+    starting: tuple[str, ...] = ()
 
     @property
     def databases(self) -> int:
@@ -75,6 +76,10 @@ class Executed(msgspec.Struct, frozen=True):
 
     tables: Sequence[ResultTable]
     bookmark: str = ""
+
+
+def _starting(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
+    return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
 
 
 class CliSession:
@@ -134,11 +139,39 @@ class CliSession:
 
     def delete(self, name: str) -> None:
         """Removes a database."""
-        api.delete_database(name)
+        try:
+            api.delete_database(name)
+        except DatabaseNotFound as error:
+            error.advice = "See `raylite list` for existing databases."
+            raise
 
     def info(self, name: str) -> DatabaseInfo:
         """One database and its actors."""
         return api.connect(name).info()
+
+    def starting(self, info: DatabaseInfo) -> tuple[str, ...]:
+        """Return the dedicated replicas of a database whose process has not started."""
+        missing = set(running_actors(info)) - {one.actor for one in info.actors}
+        return _starting(missing, nodes.homes()) if missing and not info.host and not api.is_local() else ()
+
+    def exists(self, name: str) -> bool:
+        """Return whether a database has this name."""
+        try:
+            api.connect(name)
+        except (DatabaseNotFound, InvalidName):
+            return False
+        return True
+
+    def connect(self, name: str, *, create: bool, region: str | None = None) -> Database:
+        """Connect to a database. If that creates the database, say so, because the name may be misspelled."""
+        try:
+            return api.connect(name, region=region)
+        except DatabaseNotFound:
+            if not create:
+                raise
+        database = api.connect(name, create=True, region=region)
+        output.note(f"Created the database {name!r}.")
+        return database
 
     def execute(
         self, name: str, sql: str, constraint: str | None, region: str | None, *, create: bool
@@ -217,7 +250,7 @@ class CliSession:
 
     def import_file(self, name: str, path: Path, *, create: bool) -> ImportedFile:
         """Applies a file to a database, whole."""
-        database = api.connect(name, create=create)
+        database = self.connect(name, create=create)
         with moving(f"Importing into {name}") as progress:
             return database.import_file(path, progress=progress)
 
@@ -229,10 +262,15 @@ class CliSession:
         """Applies them in order; the names of those that this call applied."""
         applied: list[str] = []
         seconds = RANGES["max_query_seconds"].maximum  # only a backstop: a migration has its own timeout
-        for one in self.pending_migrations(name, folder):
-            with moving(f"Applying {one.name}") as progress:
-                if background.run(self._apply_migration(name, one, progress), seconds):
-                    applied.append(one.name)
+        try:
+            for one in self.pending_migrations(name, folder):
+                with moving(f"Applying {one.name}") as progress:
+                    if background.run(self._apply_migration(name, one, progress), seconds):
+                        applied.append(one.name)
+        except (Error, KeyboardInterrupt):
+            if applied:
+                output.note(f"These migrations were applied and stay applied: {', '.join(applied)}")
+            raise
         return applied
 
     async def _pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
@@ -276,6 +314,7 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
+            starting=_starting(missing, homes),
         )
 
     async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:

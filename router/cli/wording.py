@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 UNCOUNTED_READS: Final = "In-process reads (a client reading a replica on its own node) are not counted."
 ACTOR_COLUMNS: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
-    "lag (ms)": "The time from the commit of a replica's newest entry until the replica could serve that entry.",
+    "lag (ms)": "How far a replica is behind its primary. 0 if it has caught up.",
     "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
     "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
 }
@@ -32,9 +33,9 @@ def runs_in(host: str, *, asleep: bool) -> str:
     return "hibernating" if asleep else host or "dedicated"
 
 
-def not_responding(actor: str) -> str:
-    """Return the problem line for an actor that did not report its status."""
-    return f"{actor} does not respond"
+def not_responding(actor: str, starting: Collection[str] = ()) -> str:
+    """Return the line for an actor that did not report its status. `starting` has the actors without a process yet."""
+    return f"{actor} is starting" if actor in starting else f"{actor} does not respond"
 
 
 def fault_tolerance(nodes: int) -> str:

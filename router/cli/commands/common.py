@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -76,8 +77,11 @@ recovered_retention_option = click.option(
 )
 
 
-def joined(data_dir: Path | None) -> AbstractContextManager[CliSession]:
+@contextmanager
+def joined(data_dir: Path | None) -> Generator[CliSession]:
     """Join the running system of a data directory for the duration of a `with` block."""
     from raylite.router.cli.session import CliSession
+    from raylite.router.cli.suggestions import suggesting_names
 
-    return CliSession.joined(data_dir)
+    with CliSession.joined(data_dir) as session, suggesting_names():
+        yield session

@@ -147,7 +147,8 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli import reports
 
     with joined(data_dir) as session:
-        reports.info(session.info(name), as_json=as_json)
+        found = session.info(name)
+        reports.info(found, session.starting(found), as_json=as_json)
 
 
 @click.command(

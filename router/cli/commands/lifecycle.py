@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import cast
 
 import click
+from click.core import ParameterSource
 
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS, Config
@@ -104,20 +105,28 @@ def up(
     The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
     Ray's dashboard URL and authentication token.
 
-    If raylite is already running, the command does not change raylite's settings, and fails if --set or
-    --placement asks for a different value. --http still starts the HTTP API.
+    If raylite is already running, the command does not change raylite's settings, and fails if an option asks for a
+    different value. --http still starts the HTTP API.
     """
     from raylite.actors.cluster.gateways import Listen
     from raylite.router.cli import cluster
 
     overrides = parse_overrides(assignments, mode)
-    found = cluster.up(data_dir, regions, cold, hibernate, retention, wan=wan, overrides=overrides)
+    is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
+    found = cluster.up(
+        data_dir, regions, cold, None if is_default else hibernate, retention, wan=wan, overrides=overrides
+    )
     if port is not None:
         with joined(data_dir):
             found["http"] = serve_at(Listen("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
     output.show(found, as_json=as_json)
+    if not as_json and "token" in found:
+        output.note(
+            "To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token` and RAY_AUTH_TOKEN to "
+            "the token."
+        )
 
 
 @click.command(

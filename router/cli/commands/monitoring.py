@@ -35,7 +35,7 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
     number, their total sizes, and their worst lag and quorum.
 
-    The exit status is 1 if an actor does not respond or reports a problem.
+    The exit status is 1 if an actor is still starting, does not respond or reports a problem.
     """
     from raylite.router.cli import reports
     from raylite.router.client.database import running_actors
@@ -43,7 +43,7 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     with joined(data_dir) as session:
         if name:
             info = session.info(name)
-            reports.info(info, as_json=as_json)
+            reports.info(info, session.starting(info), as_json=as_json)
             is_well = sum(not one.problems for one in info.actors) == len(running_actors(info))
         else:
             found = session.system()
@@ -77,14 +77,11 @@ def _load_columns() -> dict[str, dict[str, str]]:
 def top(pattern: str, every: float, data_dir: Path | None) -> None:
     """Watch the load and problems of all databases.
 
-    The busiest database is listed first. Press Ctrl-C to quit. If standard output is not a terminal, the command
-    prints one report and exits.
+    The busiest database is listed first. Press q or Ctrl-C to quit. If standard output is not a terminal, the
+    command prints one report and exits.
 
     Each host has a row with its totals, which the pattern does not filter. Of the databases in hosts, only the busiest
     are listed.
-
-    A client on the same node as a replica can read the replica's file directly. These in-process reads are not counted,
-    so the real query rate can be much higher than the rate shown.
     """
     from raylite.router.cli.top import watch
 
@@ -108,8 +105,9 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
 def ui(host: str, port: int, data_dir: Path | None) -> None:
     """Serve a web page to monitor and query databases.
 
-    The web page shows load, problems and expensive queries. You can also use the page to browse and edit tables, run
-    SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to stop the server.
+    The web page shows load, problems and expensive queries. You can also use the page to sort, filter, edit and
+    download tables, run SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to
+    stop the server.
 
     The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
     served without TLS, so use an SSH tunnel for remote access.
@@ -208,7 +206,6 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     scan from the query plan. The output suggests an index only if SQLite would use that index.
 
     The statistics cover the queries that the primary and the replicas have run since their processes started.
-    In-process reads, in which a client reads a local replica's file directly, are not counted.
     """
     from raylite.router.cli import reports
     from raylite.router.cli.insights import insights as found_insights

@@ -124,10 +124,13 @@ def fork(
     existing snapshots and logs instead of copying them.
     """
     from raylite.router.cli import reports
+    from raylite.router.client.database import running_actors
 
     moment = _moment(timestamp, bookmark)
     with joined(data_dir) as session:
-        reports.info(session.fork(name, new, moment), as_json=as_json)
+        found = session.fork(name, new, moment)
+        # The primary has answered a query, but the replicas of a new database may still be starting.
+        reports.info(found, running_actors(found)[1:], as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite verify shop"])
@@ -170,7 +173,12 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.backup import back_up
 
-    with joined(data_dir):
+    with joined(data_dir) as session:
+        if not Path(place).exists() and session.exists(place):
+            raise click.UsageError(
+                f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
+                f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
+            )
         found = back_up(place, data_dir)
         output.table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
     if any(one.problem for one in found):

@@ -1,0 +1,36 @@
+"""Help with a misspelled database name."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from difflib import get_close_matches
+from typing import Final
+
+from raylite.policies import limits
+from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.router.client import api
+from raylite.router.client.background import background
+
+_CANDIDATES: Final = 500
+"""Only the first names are compared, so that an error stays quick in a system with many databases."""
+
+
+@contextmanager
+def suggesting_names() -> Generator[None]:
+    """Add the most similar existing name to the advice of a `DatabaseNotFound`."""
+    try:
+        yield
+    except DatabaseNotFound as error:
+        if not error.other and (similar := _similar_name(error.name)):
+            error.advice = f"Did you mean {similar!r}? {error.advice}"
+        raise
+
+
+def _similar_name(name: str) -> str:
+    with suppress(Error, TimeoutError):
+        page = background.run(api.database_page("", "", _CANDIDATES), limits.STATUS_SECONDS)
+        names = {entry.name.lower(): entry.name for entry in page.entries if entry.name != name}
+        for match in get_close_matches(name.lower(), names, n=1, cutoff=0.7):
+            return names[match]
+    return ""
