@@ -48,8 +48,8 @@ print(nodes.on_nodes(nodes.live_nodes(), look, failed), *failed.values())
 for number in range(3):
     ray.kill(ray.get_actor(f"follower:{number}", namespace="raylite"))
 for _ in range(10):
-    try:
-        shop.prepare("INSERT INTO t VALUES (4)").run()
+    try:  # an attempt whose outcome is unknown may have committed
+        shop.prepare("INSERT OR REPLACE INTO t VALUES (4)").run()
         print("written")
         break
     except raylite.Error as error:
