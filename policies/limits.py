@@ -15,8 +15,12 @@ VALUE_BYTES = 64 << 20
 In a result with more than 32 columns, a value is limited to 2 GiB divided by the number of columns."""
 ROW_BYTES = VALUE_BYTES + (1 << 20)
 """Maximum size of one row."""
+FILE_INSERT_BYTES = 2 * ROW_BYTES + SQL_BYTES
+"""Maximum length of one INSERT statement in an imported file. It fits the largest row in hexadecimal."""
 SCRIPT_BYTES = 64 << 20
 """Maximum length of the script passed to `exec`."""
+FILE_RESULT_STATEMENTS = 1000
+"""Number of statements that `raylite execute --file` reports. Later ones are reported only if they return columns."""
 BATCH_STATEMENTS = 10_000
 """Maximum number of statements in a batch."""
 MANY_ROWS = 100_000

@@ -100,6 +100,19 @@ def _finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
     return re.compile(rf"(?>(?:{_SPACE}|{unwanted})*)(?:{wanted}|\Z)")
 
 
+def quoted(name: str) -> str:
+    """Return the name as a quoted SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def unquoted(token: Token) -> str:
+    """Return the value of a string or quoted name, or the text of any other token."""
+    if token.kind not in (TokenKind.STRING, TokenKind.QUOTED_NAME):
+        return token.text
+    quote, inner = token.text[0], token.text[1:-1]
+    return inner if quote == "[" else inner.replace(quote * 2, quote)
+
+
 def is_empty(sql: str) -> bool:
     """Return whether the text has only white space, comments and semicolons."""
     return _GAP.fullmatch(sql) is not None

@@ -8,8 +8,14 @@ is given up by the actor, and so are all of them when its process ends. Nothing 
 from __future__ import annotations
 
 import enum
+from typing import Final
 
 import msgspec
+
+from raylite.policies.query import Rows
+
+UNNAMED: Final = "the SQL file"
+"""What error messages call a file that has no name of its own."""
 
 
 class Kind(enum.StrEnum):
@@ -56,11 +62,16 @@ class WriteImport(_Message, frozen=True):
 
 
 class RunImport(_Message, frozen=True):
-    """Apply the file, whose digest this is, within `seconds` in one transaction; answer: `Imported`."""
+    """Apply the file, whose digest this is, within `seconds` in one transaction; answer: `Imported`.
+
+    Error messages call the file `name`. With `keeps_results`, the response has the results of the statements.
+    """
 
     transfer: str
     digest: str
     seconds: float
+    name: str = UNNAMED
+    keeps_results: bool = False
 
 
 class WatchImport(_Message, frozen=True):
@@ -101,7 +112,7 @@ class Imported(_Message, frozen=True):
     """An import that was committed, and confirmed.
 
     statements: how many ran; changes, rows_read: rows, `StatementMeta` says how exactly; these are 0 for a SQLite file;
-    last_row_id: of the row inserted last; size_after: of the database in bytes.
+    last_row_id: of the row inserted last; size_after: of the database in bytes; results: see `RunImport`.
     """
 
     bookmark: str
@@ -112,6 +123,7 @@ class Imported(_Message, frozen=True):
     rows_read: int = 0
     last_row_id: int = 0
     size_after: int = 0
+    results: list[Rows] = []
 
 
 TransferRequest = OpenExport | ReadExport | OpenImport | WriteImport | RunImport | WatchImport | CloseTransfer

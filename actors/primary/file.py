@@ -21,7 +21,8 @@ from raylite.actors.machine import boottime
 from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, is_settled
 from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.load import Load, LoadingEngine
+from raylite.actors.sqlite.load import LoadingEngine
+from raylite.actors.sqlite.load_state import Load
 from raylite.actors.sqlite.memory import HostMemory
 from raylite.actors.sqlite.metered import execute_metered
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked

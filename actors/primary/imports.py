@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from raylite.actors import threads
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.write_request import FileJob
-from raylite.actors.sqlite.load import Load
+from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
 from raylite.actors.transfers import Exports, Stop, Taken, Transfers
@@ -52,7 +52,7 @@ class Import:
         """Whether it runs: its answer is what somebody waits for."""
         return self.begun and not self.over.is_set()
 
-    def begin(self, seconds: float) -> None:
+    def begin(self, request: RunImport) -> None:
         """From now on it runs; raises `OutcomeUnknown` if it did before."""
         if self.begun:
             raise OutcomeUnknown(
@@ -60,8 +60,8 @@ class Import:
                 "this import has already been started by an earlier request",
             )
         self.begun = True
-        self.stop = Stop(min(seconds, limits.TRANSFER_SECONDS))
-        self.load = Load(self.file.path, self.kind, self.stop.check)
+        self.stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
+        self.load = Load(self.file.path, self.kind, self.stop.check, request.name, request.keeps_results)
 
     async def write(self, request: WriteImport) -> None:
         """Takes bytes of the file."""
@@ -152,7 +152,7 @@ class Imports:
         return Opened(self._transfers.hold(held), request.size)
 
     async def _run(self, held: Import, request: RunImport, connection: Connection | None) -> Imported:
-        held.begin(request.seconds)
+        held.begin(request)
         left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
         left.add_done_callback(lambda _: held.stop.ask())  # then nobody waits for it, and others do
         try:
@@ -164,7 +164,7 @@ class Imports:
         load = held.load
         return Imported(
             bookmark, load.statements, self._owner, self._region,
-            load.changes, load.rows_read, load.last_row_id, load.size_after,
+            load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
         )  # fmt: skip
 
     async def _close(self, transfer: str) -> None:

@@ -1,172 +1,124 @@
-"""Run a SQL file as one transaction while following the file's own BEGIN, COMMIT and foreign key PRAGMAs.
+"""Run the statements of a SQL file in one transaction, while following the file's own BEGIN, COMMIT and PRAGMAs.
 
-SQLite would reject or ignore those statements inside the enclosing transaction. So `FileTransaction.authorize`
-compiles them to no-ops, and `FileTransaction.before_statement` gives them their meaning.
+SQLite would reject or ignore those statements inside the enclosing transaction, so they never reach SQLite. Every
+other statement passes the engine's authorizer.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Final
 
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.authorizer import Authorizer
-from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql
-from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, Pragma, is_on
-from raylite.policies.errors import ConstraintError, StatementError
+from raylite.actors.sqlite.authorizer import PRAGMAS, Authorizer
+from raylite.actors.sqlite.dump_idioms import DumpIdioms
+from raylite.actors.sqlite.file_foreign_keys import FileForeignKeys
+from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, InternalSql
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_on, parse_pragma
+from raylite.policies.errors import StatementError
+from raylite.policies.sql_tokens import first_word, tokens
 
-_WRITES: Final = frozenset(
-    (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
+_CONTROL: Final = re.compile(
+    r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"
 )
-_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
-_REFERENCES: Final = """
-    SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
-    WHERE child.type = 'table'
-"""
-_IS_PARENT: Final = f"""
-    {_REFERENCES} AND key."table" = {{name}} COLLATE NOCASE AND {{name}} IN ({_TABLES}) LIMIT 1
-"""
-_VIOLATION: Final = "FOREIGN KEY constraint failed"
+_VACUUM: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
+_STORAGE_PRAGMAS: Final = frozenset({
+    "analysis_limit", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
+    "checkpoint_fullfsync", "count_changes", "encoding", "fullfsync", "incremental_vacuum", "journal_mode",
+    "journal_size_limit", "locking_mode", "mmap_size", "page_size", "shrink_memory", "synchronous", "temp_store",
+    "threads", "wal_autocheckpoint", "wal_checkpoint",
+})  # fmt: skip
+"""PRAGMAs that tune a connection or a file, which raylite manages. They do not affect the content, and are skipped."""
 
 
 class FileTransaction:
-    """The transaction of one SQL file. Foreign keys start on, with checks deferred so that rows load in any order.
+    """The transaction of one SQL file.
 
-    SQLite tracks deferred violations with a mere counter. `PRAGMA defer_foreign_keys=OFF` resets it, and deleting an
-    old orphan cancels out a new one. So once any statement has left a violation, the rows themselves are checked.
+    Args:
+        run: Runs a statement of the file on the engine's cursor.
+        skip: Records a statement of the file that SQLite did not run.
     """
 
-    def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
-        self._connection, self._authorizer, self._internal = connection, authorizer, internal
-        self._intercepted: Pragma | str | None = None
-        self._awaits_commit = self._keys_suspended = False
-        self._needs_check = False
-        self._was_switched_off = self._drop_suspends_keys = False
-        self._dropped_table: str | None = None
-        self._initial_tables: set[str] = set()
-        self._changed_tables: set[str] = set()
+    def __init__(
+        self,
+        connection: Connection,
+        authorizer: Authorizer,
+        internal: InternalSql,
+        run: Callable[[str], None],
+        skip: Callable[[str], None],
+    ) -> None:
+        self._authorizer, self._internal, self._skip = authorizer, internal, skip
+        self._keys = FileForeignKeys(connection, internal, run)
+        self._idioms = DumpIdioms(connection, internal)
+        self._awaits_commit = False
+        self.after_compile = self._keys.after_compile
 
     def begin(self) -> None:
         """Open the enclosing transaction."""
-        self._internal.once("BEGIN IMMEDIATE")
-        self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
-        self._initial_tables = self._tables()
+        self._internal.once(BEGIN)
+        self._keys.begin()
 
     def authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
     ) -> int:
-        """Act as SQLite's authorizer: intercept control statements, and leave the rest to the engine's authorizer."""
-        if self._authorizer.own:
-            return apsw.SQLITE_OK
-        name = (first or "").lower()
-        if action in _WRITES:
-            self._changed_tables.add(name)
-            if action == apsw.SQLITE_DROP_TABLE:
-                self._dropped_table = first
-        elif action == apsw.SQLITE_ALTER_TABLE:
-            self._changed_tables.add((second or "").lower())
-        elif action == apsw.SQLITE_TRANSACTION and first != "ROLLBACK":
-            self._intercepted = first
-            return apsw.SQLITE_IGNORE
-        elif action == apsw.SQLITE_PRAGMA and name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS):
-            self._intercepted = Pragma(name, second)
-            return apsw.SQLITE_IGNORE
+        """Act as SQLite's authorizer: note the action, and leave the decision to the engine's authorizer."""
+        if not self._authorizer.own:
+            self._keys.note(action, first, second)
         return self._authorizer(action, first, second, database, trigger)
 
-    def before_statement(self, cursor: apsw.Cursor) -> None:
-        """Carry out the statement that was just compiled, if it was intercepted."""
-        self._needs_check = self._needs_check or self._has_violation()
-        statement, self._intercepted = self._intercepted, None
-        # BEGIN changes no row, and switching keys would make SQLite compile, and so report, it twice.
-        if self._drop_suspends_keys and statement != "BEGIN":
-            self._drop_suspends_keys = False
-            enforce_foreign_keys(self._connection, True)
-        if isinstance(statement, Pragma):
-            self._apply_pragma(statement)
-        elif statement is not None and not cursor.is_explain:
-            if statement == "BEGIN" and self._awaits_commit:
-                raise StatementError(
-                    "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
-                )
-            self._awaits_commit = statement == "BEGIN"
-            self._resume_keys()
-        dropped, self._dropped_table = self._dropped_table, None
-        if dropped is not None and not cursor.is_explain:
-            self._protect_child_rows(dropped)
+    def execute(self, sql: str) -> None:
+        """Run one statement, which starts with its first keyword."""
+        word = first_word(sql)
+        if self._idioms.intercept(word, sql) or self._intercept(word, sql):
+            self._skip(sql)
+            return
+        try:
+            self._keys.run(word, sql)
+        except apsw.SQLError as error:
+            if not self._idioms.repair(error):
+                raise
+            self._keys.run(word, sql)
 
     def commit(self) -> None:
         """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
         if self._awaits_commit:
             raise StatementError(
-                "the SQL file ends inside a transaction, so the file may be truncated. "
-                "Import a complete copy, or add the missing COMMIT"
+                "a transaction is still open, so the file may be truncated. "
+                "Use a complete copy, or add the missing COMMIT"
             )
-        self._check_foreign_keys()
-        self._internal.once("COMMIT")
+        self._idioms.attach_virtual_tables()
+        self._keys.check()
+        self._internal.once(COMMIT)
 
-    def _apply_pragma(self, pragma: Pragma) -> None:
-        # This must be idempotent: a changed setting makes SQLite compile, and so report, the same PRAGMA again.
-        if pragma.value is None:
-            return
-        wanted = is_on(pragma.value)
-        self._was_switched_off |= pragma.name == FOREIGN_KEYS and not wanted
-        if pragma.name == DEFER_FOREIGN_KEYS:
-            self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}={wanted}")
-        elif wanted == enforces_foreign_keys(self._connection):
-            return
-        elif not self._awaits_commit:
-            self._check_foreign_keys()
-            enforce_foreign_keys(self._connection, wanted)
-        elif wanted:
-            self._resume_keys()
-        else:
-            # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
-            self._keys_suspended = True
-            enforce_foreign_keys(self._connection, False)
+    def _intercept(self, word: str, sql: str) -> bool:
+        """Carry out a statement that SQLite must not run. Return False for any other statement."""
+        if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
+            pragma = parse_pragma(sql)
+            return pragma is not None and self._apply_pragma(*pragma)
+        if word == "VACUUM":
+            return _VACUUM.fullmatch(_normalized(sql)) is not None
+        if word not in ("BEGIN", "COMMIT", "END") or not _CONTROL.fullmatch(_normalized(sql)):
+            return False
+        if word == "BEGIN" and self._awaits_commit:
+            raise StatementError(
+                "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
+            )
+        self._awaits_commit = word == "BEGIN"
+        self._keys.resume()
+        return True
 
-    def _protect_child_rows(self, table: str) -> None:
-        """Suspend foreign keys for the DROP TABLE of a parent, if the file has switched them off before.
+    def _apply_pragma(self, name: str, value: str | None) -> bool:
+        if value is None:
+            return name in _STORAGE_PRAGMAS and name not in PRAGMAS
+        if name == FOREIGN_KEYS:
+            self._keys.switch(on=is_on(value), in_transaction=self._awaits_commit)
+        elif name == "writable_schema" and not is_on(value):
+            self._idioms.attach_virtual_tables()
+        return name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS, "writable_schema") or name in _STORAGE_PRAGMAS
 
-        Such a file rebuilds tables. Drizzle switches keys on again after the first of several rebuilds, and the
-        later ones would delete their child rows. A drop that is no rebuild leaves orphans, and fails the check.
-        """
-        if not (self._was_switched_off and enforces_foreign_keys(self._connection)):
-            return
-        # SQLite reports a drop again when keys are switched. That report arrives here after the table is gone.
-        if self._internal.once(_IS_PARENT.format(name=apsw.format_sql_value(table))):
-            self._drop_suspends_keys = self._needs_check = True
-            enforce_foreign_keys(self._connection, False)
 
-    def _resume_keys(self) -> None:
-        """End an OFF that came after the file's BEGIN. SQLite would have left no orphan, so the rows are checked."""
-        if self._keys_suspended:
-            self._keys_suspended, self._needs_check = False, True
-            enforce_foreign_keys(self._connection, True)
-
-    def _check_foreign_keys(self) -> None:
-        """Raise if a deferred violation remains. Tables that the file cannot have affected are not read."""
-        if not (self._needs_check or self._has_violation()):
-            return
-        changed = self._changed_tables | (self._tables() - self._initial_tables)
-        children = {
-            str(child)
-            for child, parent in self._internal.once(_REFERENCES)
-            if str(child).lower() in changed or str(parent).lower() in changed
-        }
-        for child in sorted(children):
-            check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._internal.once(check):
-                row = "a row" if rowid is None else f"rowid {rowid!r}"
-                message = f"{_VIOLATION}: {row} of {child!r} has no parent in {parent!r}"
-                raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
-        if self._has_violation():  # for example, a parent table was dropped and replaced
-            raise ConstraintError(_VIOLATION, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
-        self._needs_check = False
-
-    def _has_violation(self) -> bool:
-        return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
-
-    def _tables(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._internal.once(_TABLES)}
+def _normalized(sql: str) -> str:
+    return " ".join(token.text.upper() for token in tokens(sql))

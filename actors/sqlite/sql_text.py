@@ -1,45 +1,54 @@
-"""Splits SQL text into statements, and a SQL file into chunks of whole statements in bounded memory."""
+"""Split SQL text into statements. A file is split in bounded memory and linear time."""
 
 from __future__ import annotations
 
 import codecs
 import re
 from collections.abc import Iterator
+from itertools import chain
 from typing import BinaryIO, Final
 
 import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
-from raylite.policies.sql_tokens import TokenKind, is_empty, statement_end, tokens_of
+from raylite.policies.sql_tokens import GAP, TokenKind, first_word, is_empty, statement_end, tokens_of
 
-_READ_BYTES: Final = 1 << 20
-_CHUNK_CHARACTERS: Final = 256 << 10
-_TEXT_AFTER_CR: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
+_READ_BYTES: Final = 256 << 10
+_HEAD_CHARACTERS: Final = 1024
+_GAP: Final = re.compile(GAP)
+_SQLITE3_DUMP: Final = re.compile(r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")
+_INVALID: Final = re.compile(r"[\udc80-\udcff]")
+_LONE_CR: Final = re.compile(r"\r[^\r\n]")
+_QUOTE_OR_COMMENT: Final = re.compile(
+    r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|/\*.*?(?:\*/|\Z)|--[^\r\n]*+(?P<cr>\r++(?=[^\n]))?""",
+    re.DOTALL,
+)
+_CLOSED_TOKENS: Final = re.compile(
+    r"""(?>(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+\n|/\*.*?\*/|-(?=[^-])|/(?=[^*]))*)""",
+    re.DOTALL,
+)
+"""Matches up to a semicolon, or up to a quote or comment that the text does not close."""
+_MAY_BE_LONG: Final = ("INSERT", "REPLACE")
+"""A longer schema statement would make the database unreadable for connections with the usual limit."""
 
 
-class Text(msgspec.Struct, frozen=True):
-    """A chunk of whole statements. `line` is its first line, from 1. `end` is its end in the file, in bytes."""
+class FileStatement(msgspec.Struct, frozen=True):
+    """One statement of a file.
+
+    Attributes:
+        sql: The statement with the comments and white space before it.
+        start: The offset of its first keyword in `sql`.
+        line: The line of that keyword, from 1.
+        end: The offset after it in the file, in bytes.
+        is_long: Whether it exceeds `SQL_BYTES`.
+    """
 
     sql: str
+    start: int
     line: int
     end: int
-
-
-def texts(file: BinaryIO) -> Iterator[Text]:
-    """Yield the file's statements in chunks. Any text after the last semicolon is the last chunk.
-
-    Raises:
-        LimitExceeded: A statement is too long.
-        StatementError: The file has a NUL character, invalid UTF-8, or a comment that ends in a bare carriage return.
-        OSError: The file cannot be read.
-    """
-    end = 0
-    for chunk, line in _chunks(file):
-        sql = chunk if end else chunk.removeprefix("\ufeff")
-        end += _checked_size(chunk, line)
-        _check_line_endings(sql, line)
-        yield Text(sql, line, end)
+    is_long: bool
 
 
 def statements(sql: str) -> Iterator[str]:
@@ -52,58 +61,137 @@ def statements(sql: str) -> Iterator[str]:
         start = end
 
 
-def _chunks(file: BinaryIO) -> Iterator[tuple[str, int]]:
-    """Yield each chunk with its first line. Invalid bytes become lone surrogates, to be reported with their line."""
+def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
+    """Yield the statements of a UTF-8 file, including empty ones and any text after the last semicolon.
+
+    The sqlite3 shell dumps text that is not valid UTF-8 unchanged, so in its dumps such strings keep their bytes. In
+    any other file they indicate another encoding.
+
+    Raises:
+        LimitExceeded: A statement is too long.
+        StatementError: The file has a NUL character or invalid UTF-8.
+        OSError: The file cannot be read.
+    """
+    line, end, head = 1, 0, ""
+    for number, text in enumerate(_split(_blocks(file))):
+        sql, size = text if number else text.removeprefix("\ufeff"), _size(text)
+        end += size
+        if number < 2:
+            head += text[:_HEAD_CHARACTERS]
+        gap = _GAP.match(sql)
+        start = gap.end() if gap else 0
+        first_line = line + _line_ends(sql[:start])
+        if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID.search(sql):
+            sql = _cast_invalid_strings(sql)
+            size = _size(sql)
+        _check_characters(sql, line, name)
+        if size > limits.SQL_BYTES and size > (limit := _size_limit(sql)):
+            advice = "Split the statement, or check it for an unclosed quote or comment."
+            raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
+        yield FileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
+        line += _line_ends(text)
+
+
+def _blocks(file: BinaryIO) -> Iterator[str]:
+    """Decode the file. Invalid bytes become lone surrogates, to be reported with their line."""
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-    pending, line = "", 1
     while block := file.read(_READ_BYTES):
-        pending += decoder.decode(block)
-        start = offset = 0
+        yield decoder.decode(block)
+    yield decoder.decode(b"", final=True)
+
+
+def _split(blocks: Iterator[str]) -> Iterator[str]:
+    """Yield each statement. One that is too long is cut off after the limit, for the caller to reject."""
+    pending = ""
+    for block in blocks:
+        pending += block
         while True:
-            end = statement_end(pending, offset)
-            offset = end or offset
-            if offset - start >= (_CHUNK_CHARACTERS if end else 1):
-                yield pending[start:offset], line
-                line += pending.count("\n", start, offset)
-                start = offset
-            if end is None:
+            pending, start = _end_comments(pending), 0
+            while (end := statement_end(pending, start)) is not None:
+                yield pending[start:end]
+                start = end
+            pending = pending[start:]
+            if len(pending) <= limits.SQL_BYTES:
                 break
-        pending = pending[offset:]
-        size = len(pending.encode(errors="surrogateescape"))
-        if size > limits.SQL_BYTES:
-            raise LimitExceeded(
-                f"the statement at line {line} of the SQL file",
-                size,
-                limits.SQL_BYTES,
-                "bytes",
-                "Split the statement, or check it for an unclosed quote or comment.",
-            )
-    if pending := pending + decoder.decode(b"", final=True):
-        yield pending, line
+            statement, pending = _read_long_statement(pending, blocks)
+            yield statement
+    if pending:
+        yield pending
 
 
-def _checked_size(chunk: str, line: int) -> int:
-    """Return the chunk's size in bytes. Reject NUL characters and invalid UTF-8."""
-    if (nul := chunk.find("\0")) >= 0:
-        where = line + chunk.count("\n", 0, nul)
-        raise StatementError(f"line {where} of the SQL file contains a NUL character")
-    try:
-        return len(chunk.encode())
-    except UnicodeEncodeError as error:
-        where = line + chunk.count("\n", 0, error.start)
+def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
+    """Read the rest of the statement that `text` starts. Return the statement and the text that was read after it.
+
+    Each block is scanned once, because a scan of the whole statement would hold the GIL for seconds.
+    """
+    limit = _size_limit(text)
+    if len(text) > limit:
+        return text, ""
+    parts: list[str] = []
+    length, opener = 0, ""
+    for block in chain((text,), blocks):
+        # The opener puts the scanner back into the quote or comment in which the previous block ended.
+        scanned = _end_comments(opener + block)
+        if opener == "--\r" and scanned.startswith("--\n"):
+            parts[-1] = parts[-1][:-1] + "\n"
+        closed = _CLOSED_TOKENS.match(scanned)
+        stop = closed.end() if closed else 0
+        if scanned.startswith(";", stop):
+            return "".join([*parts, scanned[len(opener) : stop + 1]]), scanned[stop + 1 :]
+        if block:
+            parts.append(scanned[len(opener) :])
+        length, opener = length + len(block), _opener(scanned[stop:])
+        if length > limit:
+            break
+    return "".join(parts), ""
+
+
+def _opener(unclosed: str) -> str:
+    """Shorten an unclosed token to the characters that decide where it ends."""
+    if not unclosed.startswith(("--", "/*")):
+        return unclosed[:1]
+    return unclosed[:2] + unclosed[2:][-1:]
+
+
+def _size_limit(sql: str) -> int:
+    return limits.FILE_INSERT_BYTES if first_word(sql) in _MAY_BE_LONG else limits.SQL_BYTES
+
+
+def _size(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode(errors="surrogateescape"))
+
+
+def _line_ends(text: str) -> int:
+    return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
+
+
+def _end_comments(sql: str) -> str:
+    """Replace the lone carriage returns that end `--` comments with line feeds. Quoted text is unchanged.
+
+    SQLite ends such a comment only at a line feed. In a file with CR line ends, the first comment would hide every
+    statement after it.
+    """
+    if "--" not in sql or not _LONE_CR.search(sql):
+        return sql
+    return _QUOTE_OR_COMMENT.sub(lambda token: token[0].replace("\r", "\n") if token["cr"] else token[0], sql)
+
+
+def _cast_invalid_strings(sql: str) -> str:
+    """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
+    parts, start = [], 0
+    for token in tokens_of(sql, TokenKind.STRING):
+        if _INVALID.search(token.text) and token.end < len(sql):
+            data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")
+            parts += [sql[start : token.start], f" CAST(X'{data.hex()}' AS TEXT)"]
+            start = token.end
+    return "".join([*parts, sql[start:]])
+
+
+def _check_characters(sql: str, line: int, name: str) -> None:
+    if (nul := sql.find("\0")) >= 0:
+        raise StatementError(f"line {line + _line_ends(sql[:nul])} of {name} contains a NUL character")
+    if not sql.isascii() and (invalid := _INVALID.search(sql)):
         raise StatementError(
-            f"line {where} of the SQL file contains bytes that are not valid UTF-8"
-        ) from None
-
-
-def _check_line_endings(sql: str, line: int) -> None:
-    """Reject a `--` comment that hides the lines after it: SQLite ends such a comment only at a line feed."""
-    if "\r" not in sql or not _TEXT_AFTER_CR.search(sql):
-        return
-    for comment in tokens_of(sql, TokenKind.COMMENT):
-        if comment.text.startswith("--") and _TEXT_AFTER_CR.search(comment.text):
-            where = line + sql.count("\n", 0, comment.start)
-            raise StatementError(
-                f"line {where} of the SQL file has a comment that ends in a bare carriage return, so SQLite would "
-                "skip the text after it: convert the line endings to LF or CRLF"
-            )
+            f"line {line + _line_ends(sql[: invalid.start()])} of {name} contains bytes that are not valid UTF-8. "
+            "If the file has another encoding, such as Windows-1252, save it as UTF-8"
+        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import apsw
 import msgspec
@@ -16,14 +16,12 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import CAUGHT, code_of
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
+from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, Error, ParameterError, StatementError
 from raylite.policies.query import Value
 from raylite.policies.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
-
-if TYPE_CHECKING:
-    from raylite.actors.sqlite.load import Load
 
 T = TypeVar("T")
 

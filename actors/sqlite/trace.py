@@ -33,9 +33,11 @@ from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.row_estimates import reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
+from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
 from raylite.policies.query import Mode, Statement, Value
+from raylite.policies.sql_tokens import is_empty
 from raylite.policies.validation import is_small
 
 _PROGRESS_STEPS: Final = 100_000
@@ -98,6 +100,7 @@ class Tracer:
         self.aside = ""
         self._text, self._length = "", 0
         self.mode, self._script, self._loading = Mode.RUN, False, False
+        self._keeps_results = False
         self.loaded = self.scanned = self.began = self.last_row_id = 0
         self.recalls: tuple[int, int] | None = None
         self.done: list[StatementRun] = []
@@ -162,14 +165,23 @@ class Tracer:
         self.result_limits.apply_d1_limits()
         metadata.restart()
 
-    def start_loading(self, seconds: float, refusal: Error | None, check: Callable[[], None]) -> None:
-        """Start an import: many scripts in one transaction, whose statements are counted and return no results.
+    def start_loading(
+        self, seconds: float, refusal: Error | None, check: Callable[[], None], *, keeps_results: bool = False
+    ) -> None:
+        """Start an import: many statements in one transaction, which by default are counted and return no results.
 
         `seconds` is the timeout of the whole import. `check` is polled, and raises to abort it.
         """
         self.start(Mode.SCRIPT, seconds, refusal=refusal)
         self._loading, self.loaded, self.scanned = True, 0, 0
+        self._keeps_results = keeps_results
         self.deadline.check_import = check
+
+    def skip(self, sql: str) -> None:
+        """Record a statement of an import that succeeded without being run by SQLite."""
+        compiled = CompiledStatement(sql, (), True, False, False, True, 0)
+        self._current, self._scanned = StatementRun(compiled, boottime(), self._connection.total_changes()), 0
+        self.finish()
 
     def end(self) -> None:
         """End the query and clear its deadline."""
@@ -247,7 +259,7 @@ class Tracer:
         rows, add_row = iter(cursor), self.result_limits.add_row
         try:
             for row in rows:
-                if self._loading:
+                if self._loading and not self._keeps_results:
                     continue
                 assert self._current is not None, "a row arrived outside a statement"
                 self._current.rows.append(row)
@@ -352,7 +364,10 @@ class Tracer:
         if current is not None and self._loading:
             self.loaded += 1
             self.scanned += self._scanned
-            return
+            is_reported = current.compiled.columns or self.loaded <= limits.FILE_RESULT_STATEMENTS
+            if not (self._keeps_results and is_reported):
+                return
+            self.result_limits.add_script_statement()
         if current is None:
             raise StatementError("the query contains no SQL statement", 1, 0)
         current.duration = boottime() - current.started
@@ -398,11 +413,12 @@ class Tracer:
             return
 
     def _allow_vacuum(self) -> None:
-        if self.mode is not Mode.RUN:
+        # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
+        ends_script = self._script and not self._loading and is_empty(self.rest())
+        if self.mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
-                f"VACUUM in a {'script' if self._script else 'batch'}",
-                'In Python, run `db.prepare("VACUUM").run()`. '
-                "On the command line, run `raylite execute NAME --session first-primary --command VACUUM`.",
+                "VACUUM before the end of a script" if self._script else "VACUUM in a batch",
+                'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`.',
             )
         self._authorizer.vacuum = True
         self._commits.begins()  # VACUUM does not call the commit hook

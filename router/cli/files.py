@@ -8,9 +8,6 @@ from typing import Any, Final
 
 import click
 
-from raylite.policies import limits
-from raylite.policies.errors import ParameterError
-
 
 class _FileOrDash(click.Path):
     """A file name, where `-` stands for a standard stream and `./-` for a file of that name."""
@@ -36,27 +33,7 @@ OUTPUT: Final = _FileOrDash(is_input=False)
 
 
 def read_sql(path: Path) -> str:
-    """Read a UTF-8 script, keeping the line ends within its values. Raise `ParameterError` if that is not possible."""
-    from raylite.router.transfer.line_ends import end_comments
-    from raylite.router.transfer.pipes import descriptor_of, is_stream
+    """Return the text of a SQL file or stream. See `input_files.read_sql`."""
+    from raylite.router.transfer import input_files
 
-    try:
-        with open(0, "rb", closefd=False) if descriptor_of(path) == 0 else path.open("rb") as file:
-            data = file.read(limits.SCRIPT_BYTES + 1)
-    except OSError as error:
-        raise ParameterError(f"cannot read {path}: {error.strerror}") from error
-    if not data and is_stream(path):
-        raise ParameterError(f"no data was read from {path}", "Check the command that writes to the pipe.")
-    if len(data) > limits.SCRIPT_BYTES:
-        raise ParameterError(
-            f"{path} is larger than the limit for a script ({limits.SCRIPT_BYTES:,} bytes)",
-            "Use `raylite import` for larger files.",
-        )
-    try:
-        return end_comments(data).decode().removeprefix("\N{BYTE ORDER MARK}")
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise ParameterError(
-            f"line {line} of {path} is not UTF-8 text",
-            "Save the SQL as uncompressed UTF-8, or use `raylite import` for a SQLite file.",
-        ) from None
+    return input_files.read_sql(path)

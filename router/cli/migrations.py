@@ -7,7 +7,6 @@ applies the same one at the same time fails at that row, and changes nothing.
 from __future__ import annotations
 
 import asyncio
-import codecs
 import os
 import re
 import tempfile
@@ -18,8 +17,9 @@ from typing import Final, NamedTuple
 
 import click
 
-from raylite.actors.sqlite.sql_text import statements, texts
+from raylite.actors.sqlite.sql_text import file_statements
 from raylite.actors.storage.spool import translated
+from raylite.policies import limits
 from raylite.policies.errors import (
     Cancelled,
     DatabaseNotFound,
@@ -29,8 +29,9 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
-from raylite.policies.sql_tokens import first_word
+from raylite.policies.sql_tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.transfer.input_files import read_utf8
 from raylite.router.transfer.moving import Watch
 
 TABLE: Final = "d1_migrations"
@@ -49,7 +50,7 @@ _CREATE_TABLE: Final = (
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
 _RECORD_STATEMENTS: Final = 2
-"""The number of statements that `_write_recorded` puts before a migration."""
+"""The number of statements that `_write` puts before a migration."""
 _BATCH_BYTES: Final = 64 << 10
 """The largest migration that is kept in memory and sent as a batch."""
 _BATCH_SECONDS: Final = 5.0
@@ -160,23 +161,21 @@ def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
     for index, migration in enumerate(found):
         copy = folder / f"{index}{SUFFIX}"
         try:
-            _write_recorded(migration.name, migration.path.read_bytes(), copy)
-            staged.append(Migration(migration.name, copy, _as_batch(copy)))
-        except OSError as error:
-            raise ParameterError(f"cannot read the migration {migration.path}: {error.strerror}") from error
+            _write(migration, copy)
+            staged.append(Migration(migration.name, copy, _as_batch(copy, migration.name)))
         except Invalid as error:
             raise ParameterError(f"the migration {migration.path} is invalid: {error.summary}") from error
     return staged
 
 
-def _as_batch(path: Path) -> tuple[str, ...]:
+def _as_batch(path: Path, name: str) -> tuple[str, ...]:
     """Check a staged file's text. Return its statements if a batch runs them exactly as an import would, or else ().
 
     An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
     """
     is_small = path.stat().st_size <= _BATCH_BYTES
-    with path.open("rb") as file:
-        found = tuple(one for text in texts(file) if is_small for one in statements(text.sql))
+    with translated(path), path.open("rb") as file:
+        found = tuple(one.sql for one in file_statements(file, name) if is_small and not is_empty(one.sql))
     own = found[_RECORD_STATEMENTS:]
     return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
 
@@ -204,7 +203,7 @@ async def apply_staged(database: AsyncDatabase, migration: Migration, progress: 
 
 async def _import(database: AsyncDatabase, migration: Migration, progress: Watch | None) -> bool:
     try:
-        await database.import_file(migration.path, progress=progress)
+        await database.import_file(migration.path, name=migration.name, progress=progress)
     except (OutcomeUnknown, StatementError) as error:
         try:
             is_there = migration.name in await _applied(database)
@@ -289,20 +288,15 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
 
 
 def _write(migration: Migration, target: Path) -> None:
-    with translated(migration.path):
-        text = migration.path.read_bytes()
-    _write_recorded(migration.name, text, target)
-
-
-def _write_recorded(name: str, text: bytes, target: Path) -> None:
     """Write a migration, preceded on its first line by the SQL that records it, so that lines keep their numbers.
 
     At the end of the file, that SQL could become part of a comment that the migration does not close.
     """
-    name = name.replace("'", "''")
+    text = read_utf8(migration.path, limits.TRANSFER_BYTES)
+    name = migration.name.replace("'", "''")
     note = f"{' '.join(_CREATE_TABLE.split())} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); "
     with translated(target):
-        target.write_bytes(note.encode() + text.removeprefix(codecs.BOM_UTF8))
+        target.write_bytes(note.encode() + text)
 
 
 def _next_number(folder: Path) -> int:

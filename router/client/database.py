@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from os import PathLike, fspath
 from pathlib import Path
@@ -189,12 +190,19 @@ class AsyncDatabase(AsyncQueries):
         return await exporter.run(target, form, chosen)
 
     async def import_file(
-        self, path: str | PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
+        self,
+        path: str | PathLike[str],
+        *,
+        name: str | None = None,
+        progress: Watch | None = None,
+        timeout: float | None = None,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
+        return await self._importer(progress, timeout).run(Path(fspath(path)), name)
+
+    def _importer(self, progress: Watch | None, timeout: float | None) -> Importer:
         stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
-        importer = Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
-        return await importer.run(Path(fspath(path)))
+        return Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
 
     async def _newest(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""
@@ -216,6 +224,16 @@ class AsyncDatabase(AsyncQueries):
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> Asked:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
     return await database._asker.ask(Mode.SCRIPT, (checked(Mode.SCRIPT, sql),), timeout)
+
+
+async def run_file(
+    database: AsyncDatabase, path: Path, *, progress: Watch | None = None, timeout: float | None = None
+) -> Asked:
+    """Run a SQL file as `import_file` does, and return its results as `run_script` does. Not part of the public API."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    answer = await database._importer(progress, timeout).execute(path)
+    return Asked(answer, 1, 1000 * (clock() - began))
 
 
 def _unwatched(step: Step) -> None:

@@ -86,7 +86,7 @@ class Exports:
         """Start or poll an export of a database as SQL.
 
         To poll, send the `at_bookmark` of the previous response as `current_bookmark`. The gateway cancels an export
-        that is not polled for a minute. A SQL export cannot include virtual tables. Requires the `read` scope.
+        that is not polled for a minute. Unlike D1's, the export includes virtual tables. Requires the `read` scope.
         """
         entry = await self._management.lookup(plain_name(database))
         key = body.current_bookmark or await self._begin(request, entry, body.dump_options or DumpOptions())

@@ -22,10 +22,11 @@ from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.tokens import Scope
+from raylite.policies.transfer import UNNAMED
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered
-from raylite.router.http.error_text import query_error_text
+from raylite.router.http.error_text import error_text
 from raylite.router.http.guard import Guard, Rule, audited
 from raylite.router.http.jobs import Job, Kept, Spool
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
@@ -180,7 +181,7 @@ class Imports:
     async def _state(self, upload: Upload, job: Job[Applied], key: str) -> dict[str, object]:
         await job.wait()
         self._kept.touch(key)
-        problem = None if job.error is None else query_error_text(job.error)
+        problem = None if job.error is None else error_text(job.error)
         state: dict[str, object] = {
             "success": True,
             "type": "import",
@@ -235,7 +236,7 @@ async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch
     began = time.perf_counter()
     try:
         with audited(who, _ACT, upload.entry.name):
-            found = await database.import_file(upload.path, progress=watch)
+            found = await database.import_file(upload.path, name=UNNAMED, progress=watch)
     finally:
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)
     return Applied(found, 1000 * (time.perf_counter() - began))

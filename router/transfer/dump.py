@@ -1,187 +1,245 @@
-"""The SQL that makes a database anew, in the form and order of D1's export (and of `sqlite3`'s `.dump`).
+"""Write a database as SQL that raylite and SQLite import, in the form of D1's export.
 
-First `PRAGMA defer_foreign_keys=TRUE;`, then all tables, then their rows, those of `sqlite_sequence` behind all others,
-then views, triggers and indexes. (D1 has each table's rows behind it; then a row fails that refers to a later table.
-So does one that refers to a column without its unique index: those come before the rows.)
-Rows come as `INSERT INTO "t" ("a","b") VALUES(1,'x');`, generated columns left out.
-Virtual tables cannot be told in SQL that everybody accepts, so they are refused; a SQLite file has them.
+The order is: PRAGMAs, tables, unique indexes, rows, `sqlite_sequence`, virtual tables, then views, triggers and the
+other indexes. Tables and unique indexes precede all rows, because SQLite cannot insert a child row without them.
+
+Whatever a database holds must import again. So a dump switches off a kind of constraint that its rows violate. A
+virtual table is written as the sqlite3 shell writes it: its shadow tables, and a row for `sqlite_schema`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 import msgspec
 
-from raylite.actors.sqlite.apsw_types import Connection, Row, viewed
+from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
-from raylite.policies.errors import NotAllowed, ParameterError, StatementError
+from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.query import Value
+from raylite.policies.sql_tokens import TokenKind, quoted, tokens_of
+from raylite.router.transfer.literals import literal, text_literal
 
-_TABLES: Final = (
-    "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL "
-    "ORDER BY tbl_name = 'sqlite_sequence', rowid"
-)
-_REST: Final = (
-    "SELECT tbl_name, sql, type, name FROM sqlite_schema WHERE sql NOT NULL "
+__all__ = ["Selection", "dump", "literal", "quoted"]
+
+_TABLES: Final = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
+_TABLE_KINDS: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
+_OTHER_OBJECTS: Final = (
+    "SELECT tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
     "AND type IN ('index', 'trigger', 'view') ORDER BY type COLLATE NOCASE DESC, rowid"
 )
 _SEQUENCE: Final = "sqlite_sequence"
-_SAMPLES: Final = "sqlite_stat4"
-"""What only some builds of SQLite have, and ANALYZE makes anew."""
+_STATISTICS: Final = "sqlite_stat1"
+"""The other statistics tables exist only in some builds of SQLite, and are left out."""
 _UNIQUE: Final = "CREATE UNIQUE INDEX"
-_VIRTUAL: Final = "CREATE VIRTUAL TABLE"
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_PROGRESS_STEPS: Final = 100_000
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """What of a database. tables: only these, with their indexes and triggers; all, and all views, if empty."""
+    """The parts of a database to dump.
+
+    Attributes:
+        tables: Only these tables, with their indexes and triggers. If it is empty, all tables and views.
+        schema: Whether to write the CREATE statements.
+        data: Whether to write the rows.
+    """
 
     tables: tuple[str, ...] = ()
     schema: bool = True
     data: bool = True
 
     def has(self, table: str) -> bool:
-        """Whether this table is wanted, whatever the case of its name."""
+        """Return whether the table is selected. Names are case-insensitive."""
         return not self.tables or table.lower() in [one.lower() for one in self.tables]
 
 
-def dump(database: Path, selection: Selection) -> Iterator[str]:
-    """The statements, each with its semicolon, in order. Blocks; memory is bounded by a row.
+class _Table(NamedTuple):
+    """A table. `kind` is `table`, `virtual` or `shadow`."""
 
-    database: a file that nobody writes. Raises `ParameterError` for a table that it does not have, `NotAllowed` for
-    virtual tables, `StatementError` for text that is not UTF-8, `Corrupt`.
+    name: str
+    sql: str
+    kind: str
+    has_rowid: bool
+
+    @property
+    def owner(self) -> str:
+        """The virtual table of a shadow table, or else the table itself."""
+        return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
+
+
+def dump(
+    database: Path, selection: Selection, should_stop: Callable[[], bool] = lambda: False
+) -> Iterator[str]:
+    """Yield the statements, each with its semicolon. Blocks, and holds one row in memory.
+
+    Args:
+        database: A private copy of the database.
+        selection: What to include.
+        should_stop: Polled during long scans.
+
+    Raises:
+        ParameterError: A selected table does not exist.
+        NotAllowed: The selection has the rows of a virtual table without its schema.
+        Interrupted: `should_stop` returned True.
     """
-    connection = viewed(apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY))
-    add_functions(connection)
+    # A read-only connection would not evaluate CHECK constraints.
+    connection = viewed(apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE))
     try:
+        add_functions(connection)
+        connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
         yield from _statements(connection, selection)
+    except apsw.InterruptError as error:
+        raise Interrupted("the export") from error
     except apsw.Error as error:
         raise translate(error, str(database)) from error
     finally:
         connection.close(True)
 
 
-def literal(value: Value) -> str:
-    """The value as SQL that gives exactly it, of the same type."""
-    match value:
-        case None:
-            return "NULL"
-        case int():
-            return str(value)
-        case float():
-            return repr(value) if math.isfinite(value) else ("9e999" if value > 0 else "-9e999")
-        case bytes():
-            return f"X'{value.hex()}'"
-        case str():
-            return _text(value)
-
-
-def quoted(name: str) -> str:
-    """The name as an SQL identifier."""
-    return '"' + name.replace('"', '""') + '"'
-
-
-def _text(value: str) -> str:
-    """As `sqlite3` writes it: line ends by `replace`, so that every statement is one line."""
-    if "\0" in value:
-        return f"CAST(X'{value.encode().hex()}' AS TEXT)"
-    found = "'" + value.replace("'", "''") + "'"
-    for character, name, code in (("\n", "\\n", 10), ("\r", "\\r", 13)):
-        if character in value:
-            mark = _unused(value, name)
-            found = f"replace({found.replace(character, mark)},'{mark}',char({code}))"
-    return found
-
-
-def _unused(value: str, name: str) -> str:
-    """A mark that does not occur in the text, nor comes about in it."""
-    mark, number = name, 0
-    while mark in value:
-        mark, number = f"({name}{number})", number + 1
-    return mark
-
-
 def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
-    tables = [(str(name), str(sql)) for name, sql in connection.execute(_TABLES)]
-    known = {name.lower() for name, _ in tables}
-    missing = sorted(one for one in selection.tables if one.lower() not in known)
-    if missing:
-        raise ParameterError(f"there is no table {missing[0]!r} to export")
-    yield "PRAGMA defer_foreign_keys=TRUE;"
-    # What ANALYZE found is for a schema that has been analysed, too.
-    left_out = (_SAMPLES,) if selection.schema else ("sqlite_stat",)
-    wanted = [(name, sql) for name, sql in tables if not name.startswith(left_out) and selection.has(name)]
-    rest = [
-        str(made)
-        for table, made, kind, own in connection.execute(_REST)
-        if selection.schema and selection.has(str(own if kind == "view" else table))
+    tables = _selected_tables(connection, selection)
+    stored = [one for one in tables if one.kind != "virtual"]
+    virtual = [one for one in tables if one.kind == "virtual"]
+    others = [
+        _ended(str(sql))
+        for table, sql in connection.execute(_OTHER_OBJECTS)
+        if selection.schema and selection.has(str(table))
     ]
-    for name, sql in wanted:
-        yield from _table(name, sql, selection)
-    yield from (_ended(one) for one in rest if one.startswith(_UNIQUE))
+    yield "PRAGMA defer_foreign_keys=TRUE;"
+    if selection.data and _has_orphans(connection, stored, is_whole=selection.schema):
+        yield "PRAGMA foreign_keys=OFF;"
+    violates_checks = selection.data and any(_violates_check(connection, one) for one in stored)
+    if violates_checks:
+        yield "PRAGMA ignore_check_constraints=ON;"
+    if selection.schema:
+        yield from map(_create_table, stored if selection.data else tables)
+    yield from (one for one in others if one.startswith(_UNIQUE))
     if selection.data:
-        for name, _ in wanted:
-            if name != _SEQUENCE:
-                yield from _rows(connection, name, "")
-        if _SEQUENCE in known:
-            yield from _sequence(connection, [name for name, _ in wanted])
-    yield from (_ended(one) for one in rest if not one.startswith(_UNIQUE))
+        for table in stored:
+            # A full-text index can refer to the rowids of an ordinary table.
+            yield from _rows(connection, table, keeps_rowids=bool(virtual))
+        yield from _sequence(connection, stored)
+        yield from _virtual_tables(virtual)
+    if violates_checks:
+        yield "PRAGMA ignore_check_constraints=OFF;"
+    yield from (one for one in others if not one.startswith(_UNIQUE))
 
 
-def _table(name: str, sql: str, selection: Selection) -> Iterator[str]:
-    if sql.upper().startswith(_VIRTUAL):
-        instead = (
-            "Export to a SQLite file (.db), which includes virtual tables, or select only ordinary tables."
-        )
-        raise NotAllowed(f"exporting the virtual table {name!r} as SQL", instead)
-    if not selection.schema or name == _SEQUENCE:
-        return
-    yield "ANALYZE sqlite_schema;" if name.startswith("sqlite_stat") else _ended(_careful(sql))
+def _selected_tables(connection: Connection, selection: Selection) -> list[_Table]:
+    kinds = {
+        name: (str(kind), not without_rowid) for name, kind, without_rowid in connection.execute(_TABLE_KINDS)
+    }
+    tables = [_Table(str(name), str(sql), *kinds[name]) for name, sql in connection.execute(_TABLES)]
+    known = {one.name.lower() for one in tables}
+    if missing := sorted(one for one in selection.tables if one.lower() not in known):
+        raise ParameterError(f"there is no table {missing[0]!r} to export")
+    selected = []
+    for table in tables:
+        if table.name.startswith("sqlite_") and not (table.name == _STATISTICS and selection.schema):
+            continue
+        if table.kind == "shadow" and selection.has(table.owner):
+            if selection.data:  # otherwise CREATE VIRTUAL TABLE creates it
+                selected.append(table)
+        elif selection.has(table.name):
+            selected.append(table)
+            if table.kind == "virtual" and selection.data and not selection.schema:
+                raise NotAllowed(
+                    f"exporting the rows of the virtual table {table.name!r} without its schema",
+                    "Include the schema, or select only ordinary tables.",
+                )
+    return selected
+
+
+def _has_orphans(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
+    """Return whether the rows would fail a foreign key check. If `is_whole`, no other table exists in the target."""
+    names = {one.name.lower() for one in tables}
+    for table in tables:
+        keys = connection.execute('SELECT "table" FROM pragma_foreign_key_list(?)', (table.name,))
+        parents = {str(parent).lower() for (parent,) in keys}
+        if not parents or not list(connection.execute(f"SELECT 1 FROM {quoted(table.name)} LIMIT 1")):
+            continue
+        if is_whole and not parents <= names:
+            return True
+        try:
+            if list(connection.execute("SELECT 1 FROM pragma_foreign_key_check(?) LIMIT 1", (table.name,))):
+                return True
+        except apsw.SQLError:  # the parent key has no unique index
+            return True
+    return False
+
+
+def _violates_check(connection: Connection, table: _Table) -> bool:
+    if "CHECK" not in table.sql.upper():
+        return False
+    problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
+    return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
+
+
+def _create_table(table: _Table) -> str:
+    if table.name == _STATISTICS:
+        return "ANALYZE sqlite_schema;"
+    # As in the sqlite3 shell, a table with a quoted name is created only if it does not exist.
+    if table.sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
+        return _ended(f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}")
+    return _ended(table.sql)
 
 
 def _ended(sql: str) -> str:
-    """The statement with its semicolon, which must not be a part of the comment that it may end with."""
+    """Add a semicolon outside any trailing comment. A carriage return in a comment would end that comment on import."""
+    for comment in tokens_of(sql, TokenKind.COMMENT) if "\r" in sql else ():
+        if comment.text.startswith("--") and "\r" in (text := comment.text.rstrip("\r")):
+            sql = sql[: comment.start] + text.replace("\r", " ") + sql[comment.start + len(text) :]
     return next((text for text in (f"{sql};", f"{sql}\n;", f"{sql}*/;") if apsw.complete(text)), f"{sql};")
 
 
-def _careful(sql: str) -> str:
-    """As `sqlite3` does: where the name is quoted, only a table that does not exist is made."""
-    if sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
-        return f"CREATE TABLE IF NOT EXISTS {sql.removeprefix('CREATE TABLE ')}"
-    return sql
+def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
+    if not tables:
+        return
+    yield "PRAGMA writable_schema=ON;"
+    for table in tables:
+        name, sql = apsw.format_sql_value(table.name), apsw.format_sql_value(table.sql)
+        yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table',{name},{name},0,{sql});"
+    yield "PRAGMA writable_schema=RESET;"
 
 
-def _sequence(connection: Connection, tables: Sequence[str]) -> Iterator[str]:
-    """The counters of AUTOINCREMENT that these tables have; those of others are left alone."""
-    counted = [str(name) for (name,) in connection.execute(f"SELECT name FROM {_SEQUENCE}")]
-    names = ", ".join([literal(one) for one in counted if one in tables])
-    if names:
-        yield f"DELETE FROM {_SEQUENCE} WHERE name IN ({names});"
-        yield from _rows(connection, _SEQUENCE, f" WHERE name IN ({names})")
+def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
+    """Set the AUTOINCREMENT counters of these tables, and leave those of other tables alone."""
+    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE,))):
+        return
+    selected = {one.name for one in tables}
+    counters = [row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE}") if row[0] in selected]
+    if counters:
+        yield f"DELETE FROM {_SEQUENCE} WHERE name IN ({', '.join(literal(name) for name, _ in counters)});"
+    for name, counter in counters:
+        yield f'INSERT INTO "{_SEQUENCE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
 
 
-def _rows(connection: Connection, table: str, where: str) -> Iterator[str]:
-    columns = [str(row[1]) for row in connection.execute(f"PRAGMA table_info({quoted(table)})")]
-    names = ",".join(map(quoted, columns))
-    insert = f"INSERT INTO {quoted(table)} ({names}) VALUES("
-    rows = iter(connection.execute(f"SELECT {names} FROM {quoted(table)}{where}"))
-    while True:
-        row = _next(rows, table)
-        if row is None:
-            return
-        yield f"{insert}{','.join(map(literal, row))});"
-
-
-def _next(rows: Iterator[Row], table: str) -> Sequence[Value] | None:
-    try:
-        return next(rows, None)
-    except UnicodeDecodeError as error:
-        problem = (
-            f"table {table!r} holds text that is not valid UTF-8, so it can be exported only to a SQLite file"
+def _rows(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
+    columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
+    names = [str(name) for name, is_generated, _ in columns if not is_generated]
+    if keeps_rowids and table.has_rowid and table.name != _STATISTICS:
+        index = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
+        has_alias = any(is_key for *_, is_key in columns) and not list(
+            connection.execute(index, (table.name,))
         )
-        raise StatementError(problem) from error
+        taken = {str(name).lower() for name, *_ in columns}
+        names[:0] = [] if has_alias else [one for one in _ROWID_NAMES if one not in taken][:1]
+    insert = f"INSERT INTO {quoted(table.name)} ({','.join(map(quoted, names))}) VALUES("
+    # Text is read as bytes, because it need not be valid UTF-8. A blob is read as hexadecimal text.
+    values = ",".join(
+        f"CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN lower(hex({name})) ELSE {name} END"
+        for name in map(quoted, names)
+    )
+    for row in connection.execute(f"SELECT {values} FROM {quoted(table.name)} NOT INDEXED"):
+        yield f"{insert}{','.join(map(_swapped_literal, row))});"
+
+
+def _swapped_literal(value: Value) -> str:
+    if isinstance(value, bytes):
+        return text_literal(value)
+    return f"X'{value}'" if isinstance(value, str) else literal(value)

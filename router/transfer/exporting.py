@@ -7,6 +7,7 @@ that is asked for. SQL is made from it here. So nobody's snapshot waits for a sl
 from __future__ import annotations
 
 import asyncio
+import gzip
 import os
 import tempfile
 from functools import partial
@@ -27,6 +28,7 @@ from raylite.policies.transfer import Kind, Opened, OpenExport, Part, ReadExport
 from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
 from raylite.router.transfer.dump import Selection, dump
+from raylite.router.transfer.formats import is_gzip_name
 from raylite.router.transfer.moving import (
     Exported,
     Step,
@@ -42,6 +44,7 @@ from raylite.router.transfer.moving import (
 RETRY: Final = Backoff(0.1, 1.0)
 _TELL_BYTES: Final = 1 << 20
 _BUFFER_BYTES: Final = 1 << 20
+_GZIP_LEVEL: Final = 6
 
 
 class Exporter:
@@ -53,22 +56,26 @@ class Exporter:
 
     async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
+        compress = is_gzip_name(path)
         if pipes.is_stream(path) or pipes.descriptor_of(path) is not None:
             with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
                 copy = Path(folder) / "output"
-                exported = await self._to_file(copy, kind, selection)
+                exported = await self._to_file(copy, kind, selection, compress=compress)
                 await on_thread(partial(pipes.send, copy, path, self._stop), self._stop)
         else:
-            exported = await self._to_file(_regular_target(path), kind, selection)
+            exported = await self._to_file(regular_target(path), kind, selection, compress=compress)
         return msgspec.structs.replace(exported, path=str(path))
 
-    async def _to_file(self, path: Path, kind: Kind, selection: Selection) -> Exported:
+    async def _to_file(self, path: Path, kind: Kind, selection: Selection, *, compress: bool) -> Exported:
         """The file at `path`, which replaces what was there; after an error that stands as it was."""
-        with beside(path) as image, beside(path) as text:
+        with beside(path) as image, beside(path) as text, beside(path) as packed:
             actor, bookmark = await self._fetch(image)
             if kind is Kind.SQL:
                 await on_thread(partial(self._write, image, text, selection), self._stop)
             ready = text if kind is Kind.SQL else image
+            if compress:
+                await on_thread(partial(self._compress, ready, packed), self._stop)
+                ready = packed
             size = await on_thread(partial(publish, ready, path), self._stop)
             return Exported(str(path), size, bookmark, actor)
 
@@ -132,15 +139,28 @@ class Exporter:
     def _write(self, image: Path, text: Path, selection: Selection) -> None:
         done = told = 0
         with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
-            for statement in dump(image, selection):
+            for statement in dump(image, selection, lambda: self._stop.due):
                 done += file.write(statement.encode() + b"\n")
                 if done - told >= _TELL_BYTES:
                     told = done
                     self._stop.check()
                     self._watch(Step("writing SQL", done, 0))
 
+    def _compress(self, source: Path, target: Path) -> None:
+        with (
+            translated(target),
+            source.open("rb") as plain,
+            target.open("xb") as file,
+            gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0) as packed,
+        ):
+            size = source.stat().st_size
+            while block := plain.read(_BUFFER_BYTES):
+                self._stop.check()
+                packed.write(block)
+                self._watch(Step("compressing", plain.tell(), size))
 
-def _regular_target(path: Path) -> Path:
+
+def regular_target(path: Path) -> Path:
     """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
     target = Path(os.path.realpath(path))
     if not os.path.isdir(target.parent):

@@ -14,29 +14,19 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-import apsw
-
 from raylite.actors import machine
-from raylite.actors.sqlite.apsw_types import viewed
-from raylite.actors.sqlite.errors import translate
-from raylite.actors.sqlite.functions import add_functions
-from raylite.actors.sqlite.load import IMPORT_INTACT
-from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import digest_of, translated
-from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
 from raylite.policies.errors import (
-    Corrupt,
-    Interrupted,
-    LimitExceeded,
     NoReply,
     NotPrimary,
     OutcomeUnknown,
-    ParameterError,
     Unreachable,
 )
+from raylite.policies.query import Answer
 from raylite.policies.transfer import (
+    UNNAMED,
     Imported,
     Kind,
     Opened,
@@ -50,11 +40,10 @@ from raylite.policies.transfer import (
 from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
 from raylite.router.transfer.exporting import RETRY
+from raylite.router.transfer.input_files import prepare
 from raylite.router.transfer.moving import ImportedFile, Step, Watch, Way, closing, in_parallel, on_thread
+from raylite.router.transfer.sqlite_files import copy_database
 
-_PROGRESS_STEPS: Final = 100_000
-_PAGE_SIZE_AT: Final = 16
-_SQLITE: Final = b"SQLite format 3\0"
 _AGAIN: Final = (Unreachable, NotPrimary)
 
 
@@ -64,46 +53,52 @@ class Importer:
     def __init__(self, router: Router, database_id: str, stop: Stop, watch: Watch) -> None:
         self._router, self._database_id, self._stop, self._watch = router, database_id, stop, watch
 
-    async def run(self, path: Path) -> ImportedFile:
-        """What was applied; raises the error of the first statement that fails, `OutcomeUnknown` if nobody can say."""
-        if not pipes.is_stream(path) and pipes.descriptor_of(path) != 0:
-            return await self._import(path, str(path))
-        with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-            copy = Path(folder) / "input"
-            await on_thread(partial(pipes.receive, path, copy, self._stop, self._watch), self._stop)
-            return await self._import(copy, str(path))
+    async def run(self, path: Path, name: str | None = None) -> ImportedFile:
+        """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
 
-    async def _import(self, path: Path, name: str) -> ImportedFile:
-        """Apply a regular file. `name` is the path that the caller gave."""
-        kind, size = await on_thread(partial(_examine, path), self._stop)
-        if kind is Kind.SQL:
-            found = await self._move(path, kind, size)
-        else:
-            found = await self._move_database(path, name)
+        Raises the error of the first statement that fails, or `OutcomeUnknown`.
+        """
+        size, found = await self._import(path, name or pipes.display_name(path), keeps_results=False)
         return ImportedFile(
-            name, size, found.statements, found.bookmark, found.served_by,
+            str(path), size, found.statements, found.bookmark, found.served_by,
             found.changes, found.rows_read, found.last_row_id, found.size_after, found.region,
         )  # fmt: skip
 
-    async def _move_database(self, path: Path, name: str) -> Imported:
-        """Moves what is in a SQLite file, its WAL included, as a file of the pages that the primary takes."""
-        with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-            ready = Path(folder) / "database"
-            try:
-                await on_thread(partial(_take, path, ready, self._stop), self._stop)
-            except Corrupt as error:
-                raise ParameterError(
-                    f"the SQLite file {name} is corrupt: {error.reason}", IMPORT_INTACT
-                ) from error
-            kind, size = await on_thread(partial(_examine, ready), self._stop)
-            return await self._move(ready, kind, size)
+    async def execute(self, path: Path) -> Answer:
+        """Import a file as `run` does, and return the results of its statements."""
+        _, found = await self._import(path, pipes.display_name(path), keeps_results=True)
+        return Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
 
-    async def _move(self, path: Path, kind: Kind, size: int) -> Imported:
-        digest = await on_thread(partial(self._digest, path), self._stop)
+    async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, Imported]:
+        """Return the size of the decompressed input, and the primary's response."""
+        stop = self._stop
+        with tempfile.TemporaryDirectory(prefix="raylite-") as temporary:
+            folder = Path(temporary)
+            if pipes.is_stream(path) or pipes.descriptor_of(path) == 0:
+                await on_thread(partial(pipes.receive, path, folder / "input", stop, self._watch), stop)
+                path = folder / "input"
+            path, kind, size = await on_thread(partial(prepare, path, name, folder, stop.check), stop)
+            if kind is Kind.SQLITE:
+                await on_thread(partial(copy_database, path, name, folder / "database", stop), stop)
+                path = folder / "database"
+            return size, await self.send(path, kind, name, keeps_results=keeps_results)
+
+    async def send(
+        self, path: Path, kind: Kind, name: str = UNNAMED, *, keeps_results: bool = False
+    ) -> Imported:
+        """Upload a regular file unchanged, and have the primary apply it."""
+        size, digest = await on_thread(partial(self._measure, path), self._stop)
         way, opened = await self._open(kind, size)
         async with closing(way, opened.transfer):
             await self._send(way, opened, path)
-            return await self._apply(way, RunImport(opened.transfer, digest, self._stop.left), size)
+            request = RunImport(
+                opened.transfer,
+                digest,
+                self._stop.left,
+                name.encode(errors="replace").decode(),
+                keeps_results,
+            )
+            return await self._apply(way, request, size)
 
     async def _open(self, kind: Kind, size: int) -> tuple[Way, Opened]:
         """Finds the primary; one that is being replaced is waited for."""
@@ -167,50 +162,10 @@ class Importer:
             asked.cancel()
             await asyncio.gather(asked, return_exceptions=True)
 
-    def _digest(self, path: Path) -> str:
+    def _measure(self, path: Path) -> tuple[int, str]:
+        """Return the file's size and digest."""
         with translated(path):
-            return digest_of(path, self._stop.check)
-
-
-def _examine(path: Path) -> tuple[Kind, int]:
-    """What the file is, by its first bytes, and its size; raises `LimitExceeded` for one that is too large."""
-    try:
-        with path.open("rb") as file:
-            kind = Kind.SQLITE if file.read(len(_SQLITE)) == _SQLITE else Kind.SQL
-            size = file.seek(0, os.SEEK_END)
-    except OSError as error:
-        raise ParameterError(f"the import file {path} cannot be read: {error.strerror}") from error
-    if size > limits.TRANSFER_BYTES:
-        raise LimitExceeded(f"the file {path}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT)
-    return kind, size
-
-
-def _take(path: Path, target: Path, stop: Stop) -> None:
-    """Writes one state of a SQLite database, that others may use meanwhile, into a file that the primary takes."""
-    with translated(path), path.open("rb") as file:
-        page_size = int.from_bytes(file.read(_PAGE_SIZE_AT + 2)[_PAGE_SIZE_AT:])
-    if page_size == PAGE_SIZE:
-        Snapshot(path).copy(target, lambda _: stop.check())
-    else:
-        _change_pages(path, target, stop)
-
-
-def _change_pages(path: Path, target: Path, stop: Stop) -> None:
-    source = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
-    try:
-        source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-        source.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
-        view = viewed(source)
-        add_functions(view)
-        view.execute(f"PRAGMA page_size={PAGE_SIZE}")
-        view.execute("VACUUM INTO ?", (str(target),))
-    except apsw.InterruptError as error:
-        raise Interrupted("the import") from error
-    except apsw.Error as error:
-        raise translate(error, str(path)) from error
-    finally:
-        source.close(True)
+            return path.stat().st_size, digest_of(path, self._stop.check)
 
 
 def _read(path: Path, offset: int) -> bytes:

@@ -29,9 +29,9 @@ class Step(msgspec.Struct, frozen=True):
     """A progress report from an export or import.
 
     Attributes:
-        name: The current phase. An export reports "copying on the server", "fetching" and, for SQL output,
-            "writing SQL". An import reports "reading" (only from a pipe), "sending" and "applying". A short phase
-            may not be reported.
+        name: The current phase. An export reports "copying on the server", "fetching", and then "writing SQL",
+            "writing rows" or "compressing", depending on the format. An import reports "reading" (only from a pipe),
+            "sending" and "applying". A load also reports "converting". A short phase may not be reported.
         done: The number of bytes processed so far in this phase.
         total: The total number of bytes in this phase, or 0 if the total is unknown.
     """

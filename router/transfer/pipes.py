@@ -40,6 +40,11 @@ def descriptor_of(path: Path) -> int | None:
     return None
 
 
+def display_name(path: Path) -> str:
+    """Return what error messages call an input."""
+    return "standard input" if path == STDIN else str(path)
+
+
 def is_stream(path: Path) -> bool:
     """Return whether the path leads to a pipe, a socket or a character device."""
     try:

@@ -35,9 +35,10 @@ async def result(client: Client, url: str, body: object, **headers: str) -> Any:
     return found.content["result"]
 
 
-async def exported(client: Client, **headers: str) -> Any:
+async def exported(client: Client, options: Any = None, **headers: str) -> Any:
     """The answer to the last question about a new export."""
-    state = await result(client, EXPORT, POLLING, **headers)
+    body = {**POLLING, "dump_options": options} if options else POLLING
+    state = await result(client, EXPORT, body, **headers)
     async with asyncio.timeout(WAIT_SECONDS):
         while state["status"] == "active":
             asked = {**POLLING, "current_bookmark": state["at_bookmark"]}
@@ -210,7 +211,7 @@ def test_a_fetched_export_makes_room_on_the_disk(tmp_path: Path, monkeypatch: py
 def test_refused_export_says_why(tmp_path):
     async def case(client):
         await query(client, "CREATE VIRTUAL TABLE notes USING fts5(body)")
-        state = await exported(client)
+        state = await exported(client, {"no_schema": True})
         assert state["status"] == "error"
         assert "virtual table 'notes'" in state["error"]
         refused = await client.post(

@@ -134,7 +134,7 @@ def test_a_failed_export_leaves_the_old_file_and_nothing_else(tmp_path: Path) ->
         target.write_text("older")
         await system.query(PRIMARY, "CREATE VIRTUAL TABLE words USING fts5(word)")
         with pytest.raises(NotAllowed, match="words"):
-            await driver.database().export(target)
+            await driver.database().export(target, schema=False)
         with pytest.raises(ParameterError, match="there is no directory"):
             await driver.database().export(tmp_path / "nowhere" / "copy.db")
         with pytest.raises(ParameterError):

@@ -131,9 +131,10 @@ def test_deferred_rebuild_must_keep_every_parent(database, run):
         "DROP TABLE orders; CREATE TABLE orders (user REFERENCES users); INSERT INTO orders VALUES (1)"
     )
     run("migration", DEFER + REBUILD + UNDEFER)
-    for script in (DEFER + REBUILD.replace("FROM users", "FROM users WHERE id > 1") + UNDEFER, REBUILD + OFF):
+    run("migration", REBUILD + OFF)
+    for end in (UNDEFER, OFF):
         with pytest.raises(ConstraintError):
-            run("migration", script)
+            run("migration", DEFER + REBUILD.replace("FROM users", "FROM users WHERE id > 1") + end)
 
 
 def test_old_orphan_in_an_unrelated_table_does_not_block_an_import(database, run):

@@ -160,7 +160,7 @@ def test_schema_change_needs_no_import(folder, monkeypatch):
     assert imported == []
 
     (folder / "3_c.sql").write_text("ALTER TABLE log ADD k;\nALTER TABLE log ADD m;")
-    assert "line 2 of the SQL file: duplicate column" in apply(status=1)["failed"]["tenant-a"]["message"]
+    assert "line 2 of 3_c.sql: duplicate column" in apply(status=1)["failed"]["tenant-a"]["message"]
     assert raylite.connect("tenant-a").prepare("SELECT * FROM log").raw(column_names=True) == [["n", "m"]]
 
 

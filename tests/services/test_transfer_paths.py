@@ -144,7 +144,7 @@ def test_export_refuses_a_folder_and_a_link_loop(shop, tmp_path):
             shop.export(path)
 
 
-@pytest.mark.parametrize("name", ["x.csv", "x.CSV", "x.json", "x.parquet", "x.xlsx", "x.sql.gz", "x.db.zst"])
+@pytest.mark.parametrize("name", ["x.csv", "x.CSV", "x.json", "x.parquet", "x.xlsx", "x.tar.gz", "x.db.zst"])
 def test_export_refuses_the_name_of_another_format(shop, tmp_path, name):
     assert "does not write" in refusal("export", "shop", "--output", tmp_path / name)
     assert not list(tmp_path.iterdir())
@@ -174,18 +174,16 @@ def test_line_ends_within_values_are_kept(shop, command):
     assert rows(shop) == [[value]]
 
 
-def test_comment_hides_nothing_in_a_file_with_cr_line_ends(shop, tmp_path):
-    path = tmp_path / "input.sql"
-    path.write_bytes(b"CREATE TABLE t(a);\r-- rows\r\rINSERT INTO t VALUES(1);\r")
-    assert "carriage return" in refusal("import", "shop", "--file", path)
-    cli("execute", "shop", "--file", path)
+@pytest.mark.parametrize("command", ["execute", "import"])
+def test_comment_hides_nothing_in_a_file_with_cr_line_ends(shop, command):
+    with standard_input(b"CREATE TABLE t(a);\r-- rows\r\rINSERT INTO t VALUES(1);\r"):
+        cli(command, "shop", "--file", "-")
     assert rows(shop) == [[1]]
 
 
-@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16", 1)])
-def test_execute_names_the_line_that_is_not_utf8(shop, encoding, line):
-    with standard_input("SELECT 1;\nSELECT 'café';".encode(encoding)):
-        assert f"line {line} of /dev/stdin is not UTF-8" in refusal("execute", "shop", "--file", "-")
+def test_execute_names_the_line_that_is_not_utf8(shop):
+    with standard_input("SELECT 1;\nSELECT 'café';".encode("cp1252")):
+        assert "line 2 of standard input contains bytes" in refusal("execute", "shop", "--file", "-")
 
 
 def test_execute_refuses_an_oversized_file_whole(shop, monkeypatch):

@@ -348,7 +348,8 @@ class Database(Queries):
 
         Args:
             path: The output file. An existing file is replaced only when the export is complete. If the path is a
-                pipe or a symbolic link, the export is written to the pipe or to the link's target.
+                pipe or a symbolic link, the export is written to the pipe or to the link's target. A name that ends in
+                `.gz` is compressed with gzip.
             kind: `"sql"` or `"sqlite"`. The default is `"sqlite"` if the file name ends in `.db`, `.db3`, `.s3db`,
                 `.sl3`, `.sqlite` or `.sqlite3`, and `"sql"` otherwise.
             tables: The tables to include in an SQL dump. The default is all tables.
@@ -361,9 +362,9 @@ class Database(Queries):
             The path, size and bookmark of the exported file.
 
         Raises:
-            ParameterError: The file name implies an unsupported format, such as `.csv` or `.gz`; a table does not
+            ParameterError: The file name implies an unsupported format, such as `.xlsx` or `.zip`; a table does not
                 exist; or `tables`, `schema` or `data` was set for a SQLite file.
-            NotAllowed: An SQL dump would include a virtual table.
+            NotAllowed: An SQL dump would include the rows of a virtual table without its schema.
             StorageFull: This machine, or the node that supplies the data, has no space for a copy of the database.
 
         Example:
@@ -379,7 +380,12 @@ class Database(Queries):
         return run_read_only(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def import_file(
-        self, path: str | os.PathLike[str], *, progress: Watch | None = None, timeout: float | None = None
+        self,
+        path: str | os.PathLike[str],
+        *,
+        name: str | None = None,
+        progress: Watch | None = None,
+        timeout: float | None = None,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
 
@@ -389,8 +395,9 @@ class Database(Queries):
         tables.
 
         Args:
-            path: The input file, whose format is detected from its first bytes. Input from a pipe is first saved to a
-                temporary file.
+            path: The input file, whose format is detected from its first bytes. It may be compressed with gzip, and SQL
+                may be in UTF-8 or UTF-16. Input from a pipe is first saved to a temporary file.
+            name: What error messages call the file. The default is its path.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the import, in seconds. The default is 3,600.
 
@@ -398,8 +405,8 @@ class Database(Queries):
             The bookmark after the import, and the numbers of statements and changed rows.
 
         Raises:
-            StatementError: A statement failed. The message gives the line number.
-            ParameterError: The file cannot be read, or is a corrupt SQLite file.
+            StatementError: A statement failed. The message names the file and the line.
+            ParameterError: The file cannot be read, has another format such as CSV, or is a corrupt SQLite file.
             NotAllowed: A statement is not allowed, or a SQLite file was given for a database that has tables.
             OutcomeUnknown: The import may or may not have been committed.
 
@@ -411,7 +418,7 @@ class Database(Queries):
             ```
         """
         seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
-        work = self._inner.import_file(path, progress=progress, timeout=seconds)
+        work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def close(self) -> None:

@@ -11,7 +11,8 @@ import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch
 
 from raylite.actors.sqlite.apsw_types import viewed
-from raylite.actors.sqlite.load import Load, LoadingEngine
+from raylite.actors.sqlite.load import LoadingEngine
+from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
@@ -80,10 +81,10 @@ def test_all_of_a_file_is_one_commit(loading: Loading) -> None:
         ("ROLLBACK", NotAllowed, "line 12003 of the SQL file: ROLLBACK is not allowed"),
         ("SAVEPOINT s", NotAllowed, "line 12003 of the SQL file: SAVEPOINT"),
         ("ATTACH 'x' AS y", NotAllowed, "line 12003 of the SQL file: ATTACH"),
-        ("VACUUM", NotAllowed, "line 12003 of the SQL file: VACUUM"),
+        ("VACUUM INTO 'x'", NotAllowed, "line 12003 of the SQL file: VACUUM"),
         ("INSERT OR ROLLBACK INTO t VALUES (1)", ConstraintError, "line 12003"),
         ("INSERT OR FAIL INTO t VALUES (999999), (1)", ConstraintError, "line 12003"),
-        ("PRAGMA writable_schema=ON", NotAllowed, "writable_schema"),
+        ("PRAGMA schema_version=7", NotAllowed, "schema_version"),
     ],
 )
 def test_after_an_error_nothing_of_the_file_stays_and_its_line_is_named(
@@ -161,7 +162,7 @@ def test_a_file_that_switches_foreign_keys_off_first_may_have_rows_before_their_
     loading: Loading,
 ) -> None:
     rows = "CREATE TABLE c (p REFERENCES p (id)); INSERT INTO c VALUES (7); CREATE TABLE p (id INTEGER PRIMARY KEY);"
-    assert isinstance(loading.load(f"BEGIN; {rows} COMMIT;"), StatementError)
+    assert isinstance(loading.load(f"BEGIN; {rows} COMMIT;"), ConstraintError)
     assert loading.load(f"-- a dump\nPRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n{rows} COMMIT;") is None
     assert loading.rows("SELECT * FROM c") == [(7,)]
     assert loading.rows("PRAGMA foreign_keys") == [(1,)]
@@ -235,8 +236,11 @@ def test_a_sqlite_file_that_was_adopted_is_not_said_to_be_given_up(loading: Load
 
 
 def test_a_statement_over_the_limit_is_refused(loading: Loading) -> None:
-    error = loading.load(f"CREATE TABLE t (a); INSERT INTO t VALUES ('{'x' * limits.SQL_BYTES}');")
-    assert isinstance(error, StatementError | LimitExceeded)
+    """Connections with the usual limit could not read a schema with such a statement."""
+    text = "x" * limits.SQL_BYTES
+    long_insert = f"CREATE TABLE t (a); INSERT INTO t VALUES ('{text}');"
+    assert isinstance(loading.load(f"{long_insert} CREATE VIEW v AS SELECT '{text}';"), LimitExceeded)
+    assert loading.engine._connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH) == limits.SQL_BYTES
     assert loading.commits == []
 
 
@@ -248,10 +252,6 @@ def test_batches_go_on_as_before_after_a_file(tmp_path: Path) -> None:
 
 
 def test_comment_cannot_hide_statements_behind_a_carriage_return(loading: Loading) -> None:
-    assert "carriage return" in str(
-        loading.load("CREATE TABLE t (a);\r-- rows\r  INSERT INTO t VALUES (1);\r")
-    )
-    assert loading.commits == []
-    harmless = "-- a\r\r\nCREATE TABLE t (a);\r/* --\rb */ INSERT INTO t VALUES ('--\rc'); -- end\r"
-    assert loading.load(harmless) is None
-    assert loading.rows("SELECT a FROM t") == [("--\rc",)]
+    assert loading.load("CREATE TABLE t (a);\r-- rows\r  INSERT INTO t VALUES (1);\r") is None
+    assert loading.load("-- a\r\r\n/* --\rb */ INSERT INTO t VALUES ('--\rc'); -- end\r") is None
+    assert loading.rows("SELECT a FROM t") == [(1,), ("--\rc",)]

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.sql_text import Text, statements, texts
+from raylite.actors.sqlite import sql_text
+from raylite.actors.sqlite.sql_text import file_statements, statements
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql_tokens import trimmed
@@ -32,6 +33,10 @@ class Dripping(io.BytesIO):
 
     def read(self, size: int | None = -1, /) -> bytes:
         return super().read(self._size)
+
+
+def texts(file: io.BytesIO) -> list[sql_text.FileStatement]:
+    return list(file_statements(file, "the SQL file"))
 
 
 def cut(text: str, block: int) -> list[str]:
@@ -90,17 +95,50 @@ def test_semicolons_in_strings_comments_and_triggers_end_nothing() -> None:
 
 def test_a_text_tells_its_line_and_how_far_it_goes() -> None:
     data = "\ufeffSELECT 'é\n';\nSELECT 2;".encode()
-    assert list(texts(Dripping(data, 1))) == [
-        Text("SELECT 'é\n';", 1, len(data) - 10),
-        Text("\nSELECT 2;", 2, len(data)),
+    assert [(one.sql, one.line, one.end) for one in texts(Dripping(data, 1))] == [
+        ("SELECT 'é\n';", 1, len(data) - 10),
+        ("\nSELECT 2;", 3, len(data)),
     ]
-    [both] = texts(io.BytesIO(data))
-    assert both.end == len(data)
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_line_is_that_of_the_first_keyword(line_end: str) -> None:
+    data = "SELECT 1;\n-- one\n/* two\n*/\nSELECT 2; SELECT 3;".replace("\n", line_end).encode()
+    assert [one.line for one in texts(Dripping(data, 3))] == [1, 5, 5]
+
+
+@given(st.lists(PARTS | st.just("\r"), max_size=30).map("".join), st.integers(1, 9))
+def test_long_insert_is_split_like_a_short_one(text: str, block: int) -> None:
+    sql = f"INSERT {' ' * 300}{text}"
+    expected = cut(sql, 1000)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(limits, "SQL_BYTES", 280)
+        found = cut(sql, block)
+    assert [one.replace("\r", "\n") for one in found] == [one.replace("\r", "\n") for one in expected]
+
+
+def test_long_insert_is_scanned_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    scanned: list[int] = []
+    end_comments = sql_text._end_comments
+    monkeypatch.setattr(sql_text, "_end_comments", lambda sql: scanned.append(len(sql)) or end_comments(sql))
+    monkeypatch.setattr(limits, "SQL_BYTES", 1000)
+    sql = f"INSERT INTO t VALUES ('{'x;' * 50_000}');"
+    assert cut(sql, 500) == [sql]
+    assert sum(scanned) < 2 * len(sql)
+
+
+def test_endless_insert_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SQL_BYTES", 1000)
+    monkeypatch.setattr(limits, "FILE_INSERT_BYTES", 5000)
+    file = Dripping(b"INSERT INTO t VALUES ('" + b"x" * 100_000, 500)
+    with pytest.raises(LimitExceeded, match="limit: 5,000"):
+        texts(file)
+    assert file.tell() <= 6000
 
 
 def test_a_statement_without_end_is_refused_before_it_fills_the_memory() -> None:
     endless = b"SELECT 1;\nSELECT '" + b"x" * (limits.SQL_BYTES * 3)
-    with pytest.raises(LimitExceeded, match="line 1"):
+    with pytest.raises(LimitExceeded, match="line 2"):
         list(texts(io.BytesIO(endless)))
 
 
@@ -112,13 +150,6 @@ def test_bytes_that_are_not_utf_8_are_named_by_their_line() -> None:
 def test_a_nul_character_is_refused() -> None:
     with pytest.raises(StatementError, match="line 3 of the SQL file contains a NUL"):
         list(texts(io.BytesIO(b"SELECT\n1;\nSELECT '\0';")))
-
-
-def test_many_small_statements_come_in_few_texts() -> None:
-    data = b"INSERT INTO t VALUES (1, 'x');\n" * 100_000
-    found = list(texts(io.BytesIO(data)))
-    assert len(found) < 30
-    assert "".join(one.sql for one in found).encode() == data
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.sqlite.apsw_types import viewed
-from raylite.policies.errors import NotAllowed, ParameterError, StatementError
+from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.router.transfer.dump import Selection, dump, literal, quoted
 
@@ -124,13 +124,10 @@ def test_what_comes_back_is_the_same_though_others_are_there(tmp_path: Path) -> 
 def test_what_sql_cannot_tell_is_refused(tmp_path: Path) -> None:
     path = made(tmp_path / "a", "CREATE TABLE a (x); CREATE VIRTUAL TABLE words USING fts5(word)")
     with pytest.raises(NotAllowed, match="words"):
-        list(dump(path, Selection()))
+        list(dump(path, Selection(schema=False)))
     assert len(list(dump(path, Selection(("a",))))) == 2
     with pytest.raises(ParameterError, match="nowhere"):
         list(dump(path, Selection(("nowhere",))))
-    odd = made(tmp_path / "b", "CREATE TABLE t (x); INSERT INTO t VALUES (CAST(X'ff' AS TEXT))")
-    with pytest.raises(StatementError, match="UTF-8"):
-        list(dump(odd, Selection()))
 
 
 @given(VALUES)

@@ -1,0 +1,56 @@
+"""Write values as SQL expressions that evaluate to exactly the same value and type."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from raylite.policies.query import Value
+
+_ESCAPED_CHARACTERS: Final = 1 << 20
+"""Longer text with line ends is written in hexadecimal, because escaping could exceed the size limit of a value."""
+
+
+def literal(value: Value) -> str:
+    """Return the value as SQL on one line."""
+    match value:
+        case None:
+            return "NULL"
+        case int():
+            return str(value)
+        case float():
+            return repr(value) if math.isfinite(value) else ("9e999" if value > 0 else "-9e999")
+        case bytes():
+            return f"X'{value.hex()}'"
+        case str():
+            return text_literal(value.encode())
+
+
+def text_literal(data: bytes) -> str:
+    """Return SQL for a TEXT value with these bytes, which need not be valid UTF-8."""
+    try:
+        value = data.decode()
+    except UnicodeDecodeError:
+        return _cast(data)
+    if "\0" in value:
+        return _cast(data)
+    sql = "'" + value.replace("'", "''") + "'"
+    for character, name in (("\n", "\\n"), ("\r", "\\r")):
+        if character in value:
+            if len(value) > _ESCAPED_CHARACTERS:
+                return _cast(data)
+            mark = _unused_mark(value, name)
+            sql = f"replace({sql.replace(character, mark)},'{mark}',char({ord(character)}))"
+    return sql
+
+
+def _cast(data: bytes) -> str:
+    return f"CAST(X'{data.hex()}' AS TEXT)"
+
+
+def _unused_mark(value: str, name: str) -> str:
+    """Return a placeholder that does not occur in the text, and cannot arise in it by substitution."""
+    mark, number = name, 0
+    while mark in value:
+        mark, number = f"({name}{number})", number + 1
+    return mark
