@@ -368,6 +368,7 @@ class Tracer:
             if not (self._keeps_results and is_reported):
                 return
             self.result_limits.add_script_statement()
+            current.compiled = msgspec.structs.replace(current.compiled, sql="")  # the text can be very long
         if current is None:
             raise StatementError("the query contains no SQL statement", 1, 0)
         current.duration = boottime() - current.started

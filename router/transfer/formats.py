@@ -35,6 +35,7 @@ _TABLE_FORMATS: Final = {
     "TSV": re.compile(r"[^\r\n]*\t"),
     "CSV with semicolons": re.compile(r"[^\r\n]*;[^\r\n;]*[^\s;][ ]*[\r\n]"),
 }
+_CSV_HEADER: Final = re.compile(r"\w+,")
 _TABLE_SUFFIXES: Final = {".csv": "CSV", ".tsv": "TSV"}
 _STATEMENT_KEYWORDS: Final = {
     "ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN", "INSERT",
@@ -92,7 +93,8 @@ def import_kind(name: str, head: bytes, encoding: str) -> Kind:
 
 def _table_format(name: str, text: str) -> str | None:
     """Guess the format of text that cannot be SQL. A misspelled keyword is left for SQLite to report."""
-    if first_word(text) in _STATEMENT_KEYWORDS or is_empty(text) or text.lstrip().startswith(("--", "/*")):
+    has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER.match(text)
+    if has_keyword or is_empty(text) or text.lstrip().startswith(("--", "/*")):
         return None
     suffix = Path(name).suffix.lower()
     if suffix == ".sql":

@@ -112,7 +112,7 @@ def test_after_an_error_nothing_of_the_file_is_there(tmp_path: Path) -> None:
 
     async def case(system: LocalSystem, driver: Driver) -> None:
         database = driver.database()
-        with pytest.raises(ConstraintError, match="line 3003 of .*[.]sql: UNIQUE"):
+        with pytest.raises(ConstraintError, match=r"line 3003 of .*\.sql: UNIQUE"):
             await database.import_file(path)
         assert await count(system, "SELECT count(*) FROM t") == 0
         assert await count(system, "SELECT count(*) FROM sqlite_schema WHERE name = 'big'") == 0

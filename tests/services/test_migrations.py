@@ -102,7 +102,7 @@ def test_a_table_that_is_made_anew_takes_no_rows_with_it_that_refer_to_it(
         assert await rows(database, "SELECT author FROM posts") == [1]
         with pytest.raises(ConstraintError):
             await database.prepare("INSERT INTO posts VALUES (2)").run()
-        with pytest.raises(StatementError, match="line 1 of 0003_it's_wrong.sql: no such table: nowhere"):
+        with pytest.raises(StatementError, match=r"line 1 of 0003_it's_wrong\.sql: no such table: nowhere"):
             await migrations.apply(database, wrong)
 
     run(tmp_path, case)

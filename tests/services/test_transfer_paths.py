@@ -1,5 +1,6 @@
 """Imports and exports through pipes, links and standard streams, and the format that a name implies."""
 
+import gzip
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -190,3 +191,19 @@ def test_execute_refuses_an_oversized_file_whole(shop, monkeypatch):
     monkeypatch.setattr(limits, "SCRIPT_BYTES", len(SQL) - 1)
     with standard_input(SQL):
         assert "raylite import" in refusal("execute", "shop", "--file", "-")
+
+
+@pytest.mark.parametrize(("name", "start"), [("x.sql.gz", b"PRAGMA"), ("x.DB.GZ", b"SQLite")])
+def test_compressed_export_imports(shop, tmp_path, name, start):
+    shop.exec(SQL.decode())
+    shop.export(tmp_path / name)
+    assert gzip.decompress((tmp_path / name).read_bytes()).startswith(start)
+    assert [one.name for one in tmp_path.iterdir()] == [name]
+    copy = raylite.connect(f"unpacked-{len(name)}", create=True)
+    copy.import_file(tmp_path / name)
+    assert rows(copy) == [[1]]
+
+
+def test_migration_in_utf16_names_itself_in_an_error(shop, tmp_path):
+    (tmp_path / "1_a.sql").write_text("CREATE TABLE t(a);\n-- note\nINSRT INTO t;", encoding="utf-16")
+    assert "line 3 of 1_a.sql" in refusal("migrations", "apply", "shop", "--folder", tmp_path)
