@@ -159,6 +159,8 @@ LOAD_CHUNK_BYTES = 512 << 10
 """Approximate size of the Arrow data or text that a load converts at a time."""
 LOAD_CHUNK_VALUES = 100_000
 """Maximum number of values that a load converts at a time, because each becomes a Python object."""
+STAGING_RETRY_SECONDS = 60.0
+"""Time for which `write_dataset` retries a step while the database is unavailable."""
 STAGING_IDLE_SECONDS = 48 * 3600.0
 """Time without a write after which the staged rows of an unfinished `write_dataset` call count as abandoned."""
 

@@ -1,7 +1,8 @@
 """The file that a client uploads to load rows into a table, and the tables in which Ray Data stages rows.
 
-The file is a sequence of frames. Each is a length of four bytes and then a MessagePack value: first a `TableLoad`, then
-any number of `Chunk`s. Chunks hold plain SQLite values, so the primary needs no library for the source's format.
+The file has any number of `Chunk`s in MessagePack, each preceded by its length. It ends with a `TableLoad` that is
+followed by its length, because the types of the columns are known only after the last row.
+Chunks hold plain SQLite values, so the primary needs no library for the source's format.
 """
 
 from __future__ import annotations
@@ -53,12 +54,6 @@ class TableLoad(msgspec.Struct, frozen=True, array_like=True):
     table: str
     columns: dict[str, ColumnType]
     staged: Staged | None = None
-
-
-def frame(message: TableLoad | Chunk) -> bytes:
-    """Encode a message with its length."""
-    encoded = msgspec.msgpack.encode(message)
-    return len(encoded).to_bytes(LENGTH_BYTES) + encoded
 
 
 def fold(name: str) -> bytes:

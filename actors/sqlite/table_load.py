@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 
 import apsw
 import msgspec
@@ -64,17 +64,17 @@ class TableEngine(Engine):
         return Execution([], True, problem)
 
     def _load_rows(self, load: Load) -> None:
-        frames = _frames(load.path)
-        target = _decode(next(frames, b""), TableLoad)
+        target, chunks_end = _read_trailer(load.path)
+        chunks = _read_chunks(load.path, chunks_end)
         if target.staged is not None:
             if self._is_committed(target.staged):
                 return
-            frames = self._staged_chunks(target.staged)
+            chunks = self._staged_chunks(target.staged)
         if not self._select(_TABLE, target.table):
             columns = ", ".join(f"{_quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
             self._select(f"CREATE TABLE {_quoted(target.table)} ({columns})")
         self._postpone_foreign_keys(target.table)
-        for encoded in frames:
+        for encoded in chunks:
             load.check()
             self._trace.deadline.check(boottime())
             load.changes += self._insert(target.table, _decode(encoded, Chunk), load.changes)
@@ -159,13 +159,25 @@ class TableEngine(Engine):
         return list(self._plain.execute(sql, params, can_cache=False))
 
 
-def _frames(path: Path) -> Iterator[bytes]:
+def _read_trailer(path: Path) -> tuple[TableLoad, int]:
+    """Return the end of the file, and the offset at which it starts."""
     with translated(path), path.open("rb") as file:
-        while head := file.read(LENGTH_BYTES):
-            length = int.from_bytes(head)
-            if length > limits.FRAME_BYTES:
-                raise ParameterError(f"the uploaded rows are malformed: a chunk has {length:,} bytes")
-            yield file.read(length)
+        end = file.seek(max(0, path.stat().st_size - LENGTH_BYTES))
+        start = file.seek(max(0, end - _read_length(file)))
+        return _decode(file.read(end - start), TableLoad), start
+
+
+def _read_chunks(path: Path, end: int) -> Iterator[bytes]:
+    with translated(path), path.open("rb") as file:
+        while file.tell() < end:
+            yield file.read(_read_length(file))
+
+
+def _read_length(file: BinaryIO) -> int:
+    length = int.from_bytes(file.read(LENGTH_BYTES))
+    if length > limits.FRAME_BYTES:
+        raise ParameterError(f"the uploaded rows are malformed: a message has {length:,} bytes")
+    return length
 
 
 def _decode(encoded: bytes, kind: type[T]) -> T:

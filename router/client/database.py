@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -22,6 +22,7 @@ from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
 from raylite.policies.transfer import Kind
+from raylite.router.client import loading
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.parameters import Bindable, checked, seconds_of
@@ -34,6 +35,8 @@ from raylite.router.client.session_order import SessionAsker
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
 from raylite.router.client.statements import AsyncPast, AsyncQueries, AsyncStatement, batch_of
 from raylite.router.query.router import Router
+from raylite.router.tables.formats import export_format
+from raylite.router.tables.options import Loaded, ReadOptions
 from raylite.router.transfer.dump import Selection
 from raylite.router.transfer.exporting import Exporter
 from raylite.router.transfer.formats import export_kind
@@ -173,11 +176,19 @@ class AsyncDatabase(AsyncQueries):
         tables: Sequence[str] = (),
         schema: bool = True,
         data: bool = True,
+        table: str | None = None,
+        escape_formulas: bool = False,
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Exported:
-        """Export the database as an SQL dump or a SQLite file. See `Database.export`."""
+        """Export the database, or one table, to a file. See `Database.export`."""
+        tables = tables if table is None else (*tables, table)
         target, chosen = Path(fspath(path)), Selection(tuple(tables), schema, data)
+        table_format = export_format(target, kind, schema=schema, data=data, escape_formulas=escape_formulas)
+        if table_format is not None:
+            return await loading.export_table(
+                self, target, tables, table_format, escape_formulas, progress, timeout
+            )
         form = export_kind(target, kind)
         if form is Kind.SQLITE and chosen != Selection():
             raise ParameterError(
@@ -203,6 +214,25 @@ class AsyncDatabase(AsyncQueries):
     def _importer(self, progress: Watch | None, timeout: float | None) -> Importer:
         stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
         return Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
+
+    async def load(
+        self,
+        table: str,
+        source: object,
+        *,
+        kind: str | None = None,
+        types: Mapping[str, str] | None = None,
+        encoding: str | None = None,
+        delimiter: str | None = None,
+        decimal: str | None = None,
+        header: bool = True,
+        skip_lines: int | None = None,
+        progress: Watch | None = None,
+        timeout: float | None = None,
+    ) -> Loaded:
+        """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
+        options = ReadOptions(kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines)
+        return await loading.load(self, table, source, options, progress, timeout)
 
     async def _newest(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -29,6 +29,7 @@ from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.session import Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
+from raylite.router.tables.options import Loaded
 from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 
 T = TypeVar("T")
@@ -63,6 +64,11 @@ class Database(Queries):
     def region(self) -> str:
         """The client's region, which determines the nearest replica."""
         return self._inner.region
+
+    @property
+    def inner(self) -> AsyncDatabase:
+        """Internal: the `AsyncDatabase` that this handle wraps."""
+        return self._inner
 
     @property
     def _maintenance_seconds(self) -> float:
@@ -339,10 +345,12 @@ class Database(Queries):
         tables: Sequence[str] = (),
         schema: bool = True,
         data: bool = True,
+        table: str | None = None,
+        escape_formulas: bool = False,
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Exported:
-        """Export the database as an SQL dump or a SQLite file.
+        """Export the database as an SQL dump or a SQLite file, or one table as CSV, TSV, JSON, JSON Lines or Parquet.
 
         The export is a consistent snapshot that includes every write acknowledged before the call.
 
@@ -350,11 +358,15 @@ class Database(Queries):
             path: The output file. An existing file is replaced only when the export is complete. If the path is a
                 pipe or a symbolic link, the export is written to the pipe or to the link's target. A name that ends in
                 `.gz` is compressed with gzip.
-            kind: `"sql"` or `"sqlite"`. The default is `"sqlite"` if the file name ends in `.db`, `.db3`, `.s3db`,
-                `.sl3`, `.sqlite` or `.sqlite3`, and `"sql"` otherwise.
+            kind: `"sql"`, `"sqlite"`, `"csv"`, `"tsv"`, `"json"`, `"jsonl"` or `"parquet"`. The default follows the end
+                of the file name: `.db`, `.db3`, `.s3db`, `.sl3`, `.sqlite` and `.sqlite3` mean `"sqlite"`, a table
+                format has its own name, and any other name means `"sql"`.
             tables: The tables to include in an SQL dump. The default is all tables.
             schema: Whether an SQL dump includes the `CREATE` statements.
             data: Whether an SQL dump includes the rows.
+            table: The table to export. The table formats need exactly one, which can also be a view.
+            escape_formulas: Whether CSV and TSV text that begins with `=`, `+`, `-` or `@` gets a leading apostrophe,
+                so that a spreadsheet does not run it as a formula.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the export, in seconds. The default is 3,600.
 
@@ -371,12 +383,14 @@ class Database(Queries):
             ```python
             db.export("shop.db")
             db.export("orders.sql", tables=["orders"], schema=False)
+            db.export("orders.csv", table="orders")
             ```
         """
         seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.export(
-            path, kind=kind, tables=tables, schema=schema, data=data, progress=progress, timeout=seconds
-        )
+            path, kind=kind, tables=tables, schema=schema, data=data, table=table, escape_formulas=escape_formulas,
+            progress=progress, timeout=seconds,
+        )  # fmt: skip
         return run_read_only(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def import_file(
@@ -426,6 +440,63 @@ class Database(Queries):
 
         The method exists for `contextlib.closing` and for code that was written for other database libraries.
         """
+
+    def load(
+        self,
+        table: str,
+        source: object,
+        *,
+        kind: str | None = None,
+        types: Mapping[str, str] | None = None,
+        encoding: str | None = None,
+        delimiter: str | None = None,
+        decimal: str | None = None,
+        header: bool = True,
+        skip_lines: int | None = None,
+        progress: Watch | None = None,
+        timeout: float | None = None,
+    ) -> Loaded:
+        """Load a file, a data frame or Arrow data into a table in one transaction. If any row fails, nothing is loaded.
+
+        The table is created if it does not exist. Otherwise the rows are appended, and columns are matched by name.
+        This method needs raylite's `files` extra. See docs/guides/loading.md for how values are converted.
+
+        Args:
+            table: The table's name.
+            source: The path of a CSV, TSV, JSON, JSON Lines or Parquet file, a pandas `DataFrame`, or any object that
+                exports an Arrow stream, such as a `pyarrow.Table` or `pyarrow.RecordBatchReader`.
+            kind: `"csv"`, `"tsv"`, `"json"`, `"jsonl"` or `"parquet"`. The default follows the file's name or content.
+            types: The types of some columns, as `"INTEGER"`, `"REAL"`, `"TEXT"` or `"BLOB"` by column name. Other
+                columns have the type that they have in the table, or else the type that fits all their values.
+            encoding: The encoding of a text file, such as `"cp1252"`. It is detected by default.
+            delimiter: The character between the fields of a CSV file. It is detected by default.
+            decimal: The decimal separator of a CSV file, `"."` or `","`. It is detected by default.
+            header: Whether a CSV file has a row of column names. Without one, columns are matched by position.
+            skip_lines: The number of lines above the header of a CSV file. By default, a title is detected and skipped.
+            progress: A function that is called periodically with a `Step`, from any thread. It must not block.
+            timeout: The time limit for the load, in seconds. The default is 3,600.
+
+        Returns:
+            The number of rows, the columns, the bookmark, and notes on what raylite assumed about the file.
+
+        Raises:
+            ParameterError: The source is malformed or ambiguous, or has a column that the table lacks.
+            ConstraintError: A row violates a constraint. The message gives the row's number.
+            NotAllowed: The `files` extra is not installed.
+            OutcomeUnknown: The load may or may not have been committed.
+
+        Example:
+            ```python
+            db.export("orders.csv", table="orders")
+            assert db.load("old_orders", "orders.csv").rows == 2
+            ```
+        """
+        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        work = self._inner.load(
+            table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
+            header=header, skip_lines=skip_lines, progress=progress, timeout=seconds,
+        )  # fmt: skip
+        return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 
     def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors, without waking a hibernating database.

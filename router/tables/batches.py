@@ -1,0 +1,144 @@
+"""Rows as SQLite values: the form that every source is converted to, and its encoding for the primary."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.query import Value
+from raylite.policies.table_load import Chunk, ColumnType, fold
+from raylite.router.tables.options import ReadOptions, shown
+from raylite.router.tables.target import Target, check_column_names, listed
+
+EXACT_INTEGER: Final = 1 << 53
+"""Every integer up to this magnitude converts to a REAL exactly."""
+INTEGERS: Final = range(-(1 << 63), 1 << 63)
+BLOB_PREFIX: Final = "\\x"
+"""Precedes the hexadecimal digits of a BLOB in text formats, as in PostgreSQL."""
+_ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
+
+
+class Kinds(enum.Flag):
+    """The kinds of values in a column. LARGE is an integer that a REAL cannot hold exactly."""
+
+    NONE = 0
+    INTEGER = enum.auto()
+    LARGE = enum.auto()
+    REAL = enum.auto()
+    TEXT = enum.auto()
+    BLOB = enum.auto()
+
+    @property
+    def column_type(self) -> ColumnType:
+        """The column type under which SQLite changes none of the values."""
+        return _COLUMN_TYPES.get(self, ColumnType.ANY)
+
+
+_COLUMN_TYPES: Final = {
+    Kinds.INTEGER: ColumnType.INTEGER,
+    Kinds.INTEGER | Kinds.LARGE: ColumnType.INTEGER,
+    Kinds.INTEGER | Kinds.REAL: ColumnType.REAL,
+    Kinds.REAL: ColumnType.REAL,
+    Kinds.TEXT: ColumnType.TEXT,
+    Kinds.BLOB: ColumnType.BLOB,
+}
+_KINDS: Final = {int: Kinds.INTEGER, float: Kinds.REAL, str: Kinds.TEXT, bytes: Kinds.BLOB}
+PLAIN_TYPES: Final = frozenset({*_KINDS, type(None)})
+
+
+class Values(msgspec.Struct, frozen=True):
+    """The values of one column in a batch."""
+
+    kinds: Kinds
+    values: Sequence[Value]
+
+    @classmethod
+    def of(cls, values: Sequence[Value]) -> Values:
+        """Find the kinds of plain values."""
+        kinds, types = Kinds.NONE, set(map(type, values))
+        for python_type in types:
+            kinds |= _KINDS.get(python_type, Kinds.NONE)
+        if int in types and any(type(one) is int and abs(one) > EXACT_INTEGER for one in values):
+            kinds |= Kinds.LARGE
+        return cls(kinds, values)
+
+
+Batch = Mapping[str, Values]
+"""Columns of equal length, by name. A batch without rows still declares its columns."""
+
+
+class Encoder:
+    """Encodes the batches of one source as chunks.
+
+    Attributes:
+        rows: The number of rows so far.
+        kinds: The kinds of values in each column so far.
+    """
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self.rows = 0
+        self.kinds: dict[str, Kinds] = {}
+
+    def encode(self, batch: Batch) -> Iterator[bytes]:
+        """Yield encoded `Chunk`s of bounded size."""
+        self.declare({name: column.kinds for name, column in batch.items()})
+        taken = {name: column.values for name, column in batch.items() if self.target.takes(name)}
+        if batch and not taken:
+            raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")
+        values: list[Value] = [None] * sum(map(len, taken.values()))
+        for position, column in enumerate(taken.values()):
+            values[position :: len(taken)] = column
+        if values:
+            yield from self._split(tuple(taken), values)
+
+    def declare(self, kinds: Mapping[str, Kinds]) -> None:
+        """Record columns and the kinds of their values."""
+        if new := [name for name in kinds if name not in self.kinds]:
+            check_column_names([*self.kinds, *new])
+        for name, found in kinds.items():
+            self.kinds[name] = self.kinds.get(name, Kinds.NONE) | found
+
+    def column_types(self, options: ReadOptions) -> dict[str, ColumnType]:
+        """Return the columns for a new table. Raise `ParameterError` if there are none, or `types` names another."""
+        if not self.kinds and not self.target.columns:
+            raise ParameterError(
+                f"cannot create table {shown(self.target.table)}, because the source has no columns",
+                "Create the table first if the source can be empty.",
+            )
+        known = {*map(fold, self.kinds), *self.target.columns}
+        for name in options.types:
+            if fold(name) not in known:
+                raise ParameterError(
+                    f"a type was given for {shown(name)}, but the source's columns are {listed([*self.kinds])}"
+                )
+        return {
+            name: options.type_of(name) or kinds.column_type
+            for name, kinds in self.kinds.items()
+            if self.target.takes(name)
+        }
+
+    def _split(self, columns: tuple[str, ...], values: list[Value]) -> Iterator[bytes]:
+        rows = len(values) // len(columns)
+        try:
+            encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values))
+        except UnicodeEncodeError:
+            encoded = None  # the halves find the row
+        if rows > 1 and (encoded is None or len(encoded) > _ENCODED_BYTES):
+            del encoded
+            middle = rows // 2 * len(columns)
+            yield from self._split(columns, values[:middle])
+            yield from self._split(columns, values[middle:])
+            return
+        if encoded is None:
+            raise ParameterError(f"row {self.rows + 1} has text with half of a Unicode surrogate pair")
+        if len(encoded) > limits.VALUE_BYTES:
+            advice = "Store large values outside the database."
+            raise LimitExceeded(f"row {self.rows + 1}", len(encoded), limits.VALUE_BYTES, "bytes", advice)
+        self.rows += rows
+        yield encoded

@@ -1,0 +1,71 @@
+"""The file formats for tables, and the extra that they need."""
+
+from __future__ import annotations
+
+import enum
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from raylite.policies.errors import NotAllowed, ParameterError
+
+
+class Format(enum.StrEnum):
+    """A file format that holds one table."""
+
+    CSV = "csv"
+    TSV = "tsv"
+    JSON = "json"
+    JSONL = "jsonl"
+    PARQUET = "parquet"
+
+
+_SUFFIXES: Final = {
+    ".csv": Format.CSV, ".tsv": Format.TSV, ".tab": Format.TSV, ".json": Format.JSON, ".jsonl": Format.JSONL,
+    ".ndjson": Format.JSONL, ".parquet": Format.PARQUET, ".pq": Format.PARQUET,
+}  # fmt: skip
+_COMPRESSED: Final = {".7z", ".br", ".bz2", ".gzip", ".lz4", ".xz", ".zip", ".zst", ".zstd"}
+
+
+def load_format(path: Path, requested: str | None) -> Format | None:
+    """Return the requested format, or else the one that the name implies. None means that the content decides."""
+    if requested is None:
+        return _SUFFIXES.get(_suffix(path))
+    if requested not in list(Format):
+        raise ParameterError(f"the format must be one of {', '.join(Format)}, not {requested!r}")
+    return Format(requested)
+
+
+def export_format(
+    path: Path, requested: str | None, *, schema: bool, data: bool, escape_formulas: bool
+) -> Format | None:
+    """Return the table format of an export, or None for any other export. Refuse options that do not apply."""
+    suffix = _suffix(path)
+    if requested is None:
+        found = _SUFFIXES.get(suffix)
+    else:
+        found = Format(requested) if requested in list(Format) and suffix not in _COMPRESSED else None
+    if found is Format.PARQUET and path.suffix.lower() == ".gz":
+        raise ParameterError(
+            f"cannot export to {path}: Parquet is already compressed", "Remove .gz from the name."
+        )
+    if escape_formulas and found not in (Format.CSV, Format.TSV):
+        raise ParameterError("the option to escape formulas applies only to CSV and TSV exports")
+    if found is not None and not (schema and data):
+        raise ParameterError(
+            "the `schema` and `data` options apply only to SQL exports",
+            "Omit these options, or export to a .sql file.",
+        )
+    return found
+
+
+def require_extra(action: str, module: str = "pyarrow") -> None:
+    """Raise `NotAllowed` unless a library of the `files` extra is installed."""
+    if find_spec(module) is None:
+        raise NotAllowed(
+            f"{action} without raylite's `files` extra", "Install it with `pip install 'raylite[files]'`."
+        )
+
+
+def _suffix(path: Path) -> str:
+    return Path(path.name.lower().removesuffix(".gz")).suffix

@@ -1,0 +1,33 @@
+"""Notes about columns that load as they are, but probably not as the user expects."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from raylite.router.tables.batches import Kinds
+from raylite.router.tables.options import shown
+
+_LOCAL_DATE: Final = re.compile(
+    r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
+)
+
+
+def date_note(column: str, value: object) -> str:
+    """Return a note if the value is a date that SQLite does not understand, and otherwise ""."""
+    if not (isinstance(value, str) and _LOCAL_DATE.match(value)):
+        return ""
+    return (
+        f"Column {shown(column)} keeps dates such as {shown(value)} as they are written. "
+        "SQLite's date functions and sorting need YYYY-MM-DD."
+    )
+
+
+def mixed_notes(columns: Mapping[str, Kinds]) -> list[str]:
+    """Return a note for each column that has both numbers and text."""
+    return [
+        f"Column {shown(name)} has both numbers and text."
+        for name, kinds in columns.items()
+        if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL)
+    ]

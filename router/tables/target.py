@@ -1,0 +1,100 @@
+"""The table that a load writes to, and the match between its columns and those of the source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.query import Value
+from raylite.policies.table_load import ColumnType, fold
+from raylite.router.tables.options import shown
+
+COLUMNS_SQL: Final = (
+    "SELECT name, type, dflt_value IS NOT NULL, hidden FROM pragma_table_xinfo(?) WHERE hidden != 1"
+)
+_LISTED_COLUMNS: Final = 12
+_AFFINITIES: Final = (
+    (("INT",), ColumnType.INTEGER),
+    (("CHAR", "CLOB", "TEXT"), ColumnType.TEXT),
+    (("BLOB",), ColumnType.BLOB),
+    (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
+)
+
+
+class Column(msgspec.Struct, frozen=True):
+    """A column of an existing table."""
+
+    name: str
+    declared: str
+    has_default: bool
+    is_generated: bool
+
+    @property
+    def affinity(self) -> ColumnType | None:
+        """The type that SQLite converts values to, or None if the column has no type or is NUMERIC, such as DATE."""
+        declared = self.declared.upper()
+        return next((kind for words, kind in _AFFINITIES if any(one in declared for one in words)), None)
+
+
+class Target:
+    """A table and its columns. `columns` is empty if the table does not exist yet."""
+
+    def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
+        """`described` has the rows of `COLUMNS_SQL`."""
+        self.table = table
+        self.columns = {
+            fold(str(name)): Column(str(name), str(declared), bool(has_default), bool(hidden))
+            for name, declared, has_default, hidden in described
+        }
+
+    def column(self, name: str) -> Column | None:
+        """Return the column of this name, or None if there is none."""
+        return self.columns.get(fold(name))
+
+    def takes(self, name: str) -> bool:
+        """Return whether to load a column of the source. Raise `ParameterError` if the table lacks the column."""
+        if (column := self.column(name)) is not None:
+            return not column.is_generated
+        if self.columns:
+            raise ParameterError(
+                f"table {shown(self.table)} has no column {shown(name)}; its columns are "
+                f"{listed([one.name for one in self.columns.values()])}",
+                "Add the column to the table, or rename or remove it in the source.",
+            )
+        return True
+
+
+def check_table_name(table: object) -> None:
+    """Raise `ParameterError` unless this can be the name of a table."""
+    if not isinstance(table, str) or not table or not _is_identifier(table):
+        raise ParameterError(f"the table's name must be non-empty text without NUL characters, not {table!r}")
+
+
+def check_column_names(names: Sequence[str]) -> None:
+    """Raise unless SQLite can have these columns in one table."""
+    if len(names) > limits.LOAD_COLUMNS:
+        advice = "Load fewer columns."
+        raise LimitExceeded("the number of columns", len(names), limits.LOAD_COLUMNS, "columns", advice)
+    seen: set[bytes] = set()
+    for name in names:
+        if not _is_identifier(name):
+            raise ParameterError(f"the column name {shown(name)} has a NUL character or is not valid Unicode")
+        if fold(name) in seen:
+            raise ParameterError(
+                f"the source has several columns named {shown(name)}; SQLite ignores the case of names",
+                "Rename one of them.",
+            )
+        seen.add(fold(name))
+
+
+def listed(names: Sequence[str]) -> str:
+    """List column names for a message."""
+    return ", ".join(map(shown, names[:_LISTED_COLUMNS])) + (", ..." if len(names) > _LISTED_COLUMNS else "")
+
+
+def _is_identifier(name: str) -> bool:
+    return "\0" not in name and not any("\ud800" <= one <= "\udfff" for one in name)

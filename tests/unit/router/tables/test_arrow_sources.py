@@ -1,0 +1,100 @@
+"""Arrow data and data frames become SQLite values without losing digits, in chunks of bounded size."""
+
+import datetime as dt
+import uuid
+from decimal import Decimal
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+from tests.table_files import read
+
+from raylite import ParameterError
+from raylite.policies import limits
+from raylite.router.tables.batches import Encoder
+from raylite.router.tables.options import ReadOptions
+from raylite.router.tables.sources import Reading
+from raylite.router.tables.target import Target
+
+NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
+
+
+@pytest.mark.parametrize(
+    ("value", "arrow_type", "kind", "stored"),
+    [
+        (True, pa.bool_(), "INTEGER", 1),
+        (2**63 - 1, pa.uint64(), "INTEGER", 2**63 - 1),
+        (0.5, pa.float32(), "REAL", 0.5),
+        ("01234", pa.string_view(), "TEXT", "01234"),
+        ("a", pa.dictionary(pa.int8(), pa.string()), "TEXT", "a"),
+        (b"\0", pa.large_binary(), "BLOB", b"\0"),
+        (Decimal("19.99"), pa.decimal128(10, 2), "REAL", 19.99),
+        (Decimal("12345678901234567.89"), pa.decimal128(20, 2), "TEXT", "12345678901234567.89"),
+        (NOON.date(), pa.date32(), "TEXT", "2024-01-31"),
+        (NOON, pa.timestamp("ns"), "TEXT", "2024-01-31 12:00:10"),
+        (
+            NOON.replace(microsecond=250_000),
+            pa.timestamp("us", "Asia/Tokyo"),
+            "TEXT",
+            "2024-01-31 12:00:10.25+00:00",
+        ),
+        (NOON.time(), pa.time64("us"), "TEXT", "12:00:10"),
+        (dt.timedelta(milliseconds=1500), pa.duration("ms"), "REAL", 1.5),
+        (uuid.UUID(int=1).bytes, pa.uuid(), "TEXT", "00000000-0000-0000-0000-000000000001"),
+        ({"k": [1.5]}, pa.struct([("k", pa.list_(pa.float64()))]), "TEXT", '{"k":[1.5]}'),
+        (None, pa.null(), "", None),
+    ],
+    ids=str,
+)
+def test_arrow_value_is_converted(value, arrow_type, kind, stored):
+    table = pa.table({"v": pa.array([value, None], arrow_type)})
+    assert read(table)[:2] == ({"v": kind}, [(stored,), (None,)])
+    assert read(table.slice(0, 0))[:2] == ({"v": kind}, [])
+
+
+def test_data_frame_keeps_its_named_index_and_mixed_columns():
+    frame = pd.DataFrame(
+        {
+            "n": pd.array([1, None], "Int64"),
+            "x": [np.nan, 1.5],
+            "mixed": [1, "one"],
+            "kind": pd.Categorical(["a", None]),
+            "at": [NOON, None],
+            "vector": [np.array([1, 2]), None],
+        },
+        index=pd.Index(["p", "q"], name="key"),
+    )
+    table = read(frame)
+    assert list(table.columns.values()) == ["TEXT", "INTEGER", "REAL", "", "TEXT", "TEXT", "TEXT"]
+    assert table.rows == [
+        ("p", 1, None, 1, "a", "2024-01-31 12:00:10", "[1,2]"),
+        ("q", None, 1.5, "one", None, None, None),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        (pa.table({"v": pa.array([2**63], pa.uint64())}), "column 'v' cannot be stored"),
+        (pd.DataFrame({"v": [object()]}), "column 'v' cannot be stored"),
+        (pd.DataFrame([[1, 2]], columns=["v", "v"]), "several columns named 'v'"),
+        ([{"v": 1}], "from_pylist"),
+    ],
+    ids=range(4),
+)
+def test_unsuitable_source_is_refused(source, message):
+    with pytest.raises(ParameterError, match=message):
+        read(source)
+
+
+def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
+    batch, produced = pa.record_batch({"v": [b""] * 2000 + [bytes(limits.LOAD_CHUNK_BYTES)] * 9}), []
+    stream = pa.RecordBatchReader.from_batches(batch.schema, (produced.append(n) or batch for n in range(3)))
+    target = Target("t", [])
+    encoder = Encoder(target)
+    for values in Reading(target, ReadOptions(), lambda step: None).from_object(stream):
+        for chunk in encoder.encode(values):
+            assert len(chunk) <= 4 * limits.LOAD_CHUNK_BYTES
+            assert len(produced) * len(batch) - encoder.rows < len(batch)
+    assert encoder.rows == 3 * len(batch)
