@@ -59,6 +59,8 @@ if TYPE_CHECKING:
     from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
     from raylite.router.ray_data.query_all import query_all
     from raylite.router.ray_data.read_sql import read_sql
+    from raylite.router.ray_data.write_dataset import write_dataset
+    from raylite.router.tables.options import Loaded
     from raylite.router.transfer.moving import Exported, ImportedFile, Step
 
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
@@ -82,6 +84,8 @@ _LAZY: Final = {
     "router.client.sync": ("Database", "Past", "Session", "Statement", "Transaction"),
     "router.ray_data.query_all": ("query_all",),
     "router.ray_data.read_sql": ("read_sql",),
+    "router.ray_data.write_dataset": ("write_dataset",),
+    "router.tables.options": ("Loaded",),
     "router.transfer.moving": ("Exported", "ImportedFile", "Step"),
 }
 
@@ -111,6 +115,7 @@ __all__ = [
     "InvalidName",
     "KeyForgotten",
     "LimitExceeded",
+    "Loaded",
     "Meta",
     "NoQuorum",
     "NoReply",
@@ -151,6 +156,7 @@ __all__ = [
     "read_sql",
     "set_routing_policy",
     "shutdown",
+    "write_dataset",
 ]
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name

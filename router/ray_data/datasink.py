@@ -1,0 +1,37 @@
+"""The Ray Data sink of `raylite.write_dataset`. Needs the `data` extra."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from ray.data.block import Block, BlockAccessor
+from ray.data.datasource import Datasink, WriteResult
+
+from raylite.router.client import api
+from raylite.router.ray_data.staging import Receipt, Staging
+from raylite.router.tables.arrow_batches import from_arrow
+
+
+class StagingSink(Datasink[str]):
+    """Stages the blocks of each write task. Afterwards, the driver's instance has one receipt for each task."""
+
+    def __init__(self, database: str, staging: Staging) -> None:
+        self._database, self._staging = database, staging
+        self.receipts: list[Receipt] = []
+
+    def get_name(self) -> str:
+        """Return the name that Ray's progress bars and dashboard show."""
+        return f"raylite {self._database}"
+
+    def write(self, blocks: Iterable[Block], ctx: Any) -> str:
+        """Stage one attempt. The receipt is text, because Ray carries it in a column of a block."""
+        batches = (
+            batch for block in blocks for batch in from_arrow(BlockAccessor.for_block(block).to_arrow())
+        )
+        return msgspec.json.encode(self._staging.stage(api.connect(self._database), batches)).decode()
+
+    def on_write_complete(self, write_result: WriteResult[str]) -> None:
+        """Keep the receipts of the attempts that Ray has accepted."""
+        self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]

@@ -1,0 +1,131 @@
+"""Write each row once although tasks are repeated. This module does not need Ray.
+
+Every attempt of a task stores its rows in a staging table under a new id, and returns that id in a receipt. Ray keeps
+one result for each task. The driver then has the primary load the attempts of those receipts in one transaction, which
+discards all other attempts. Comparing the attempts would not work, because a retry can produce its rows in any order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import count
+from typing import Final, TypeVar
+
+import msgspec
+
+from raylite.actors import machine
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error, OutcomeUnknown, StatementError, Unavailable
+from raylite.policies.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
+from raylite.router.client import loading
+from raylite.router.client.background import background
+from raylite.router.client.sync import Database
+from raylite.router.tables.batches import Batch, Encoder, Kinds
+from raylite.router.tables.options import Loaded, ReadOptions
+from raylite.router.tables.target import COLUMNS_SQL, Target, check_table_name
+
+T = TypeVar("T")
+
+_RETRY: Final = Backoff(0.1, 2.0)
+_ID_BYTES: Final = 12
+_NAME_PATTERN: Final = STAGING_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
+_STAGING_TABLES: Final = (
+    f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_NAME_PATTERN}'"
+)
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """What one attempt of a task has staged."""
+
+    attempt: str
+    chunks: int
+    rows: int
+    kinds: dict[str, Kinds]
+
+
+class Staging:
+    """One write of a dataset. It pickles, and holds no connection."""
+
+    def __init__(self, database: Database, table: str) -> None:
+        """Create the staging table, and drop those that other drivers have abandoned."""
+        check_table_name(table)
+        self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
+        self._target = Target(table, _retried(database.prepare(COLUMNS_SQL).bind(table).raw))
+        _sweep(database)
+        create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
+        date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
+        _retried(partial(database.batch, [create, date]))
+
+    def stage(self, database: Database, batches: Iterable[Batch]) -> Receipt:
+        """Store the rows of one attempt. After `close`, this fails and stores nothing."""
+        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self._target), 0
+        insert = database.prepare(
+            f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
+        )
+        for batch in batches:
+            for chunk in encoder.encode(batch):
+                _retried(insert.bind(attempt, chunks, chunk).run)
+                chunks += 1
+        return Receipt(attempt, chunks, encoder.rows, encoder.kinds)
+
+    def commit(
+        self, database: Database, receipts: Iterable[Receipt], options: ReadOptions, seconds: float
+    ) -> Loaded:
+        """Load the rows of these attempts in one transaction, with a timeout of `seconds`."""
+        chosen = {one.attempt: one for one in receipts}.values()
+        encoder = Encoder(self._target)
+        for receipt in [
+            one for one in chosen if one.rows
+        ] or chosen:  # the types of an empty block are arbitrary
+            encoder.declare(receipt.kinds)
+        columns = encoder.column_types(options)
+        staged = Staged(self.name, {one.attempt: one.chunks for one in chosen})
+        load = TableLoad(self._target.table, columns, staged)
+        imported = _retried(
+            lambda: background.run(
+                loading.load_staged(database.inner, load, seconds), seconds + limits.THREAD_GRACE_SECONDS
+            )
+        )
+        return loading.loaded(self._target, columns, sum(one.rows for one in chosen), (), imported)
+
+    def close(self, database: Database) -> None:
+        """Drop the staging table. If that fails, a later write drops it."""
+        with contextlib.suppress(Error):
+            _retried(partial(_drop, database, self.name))
+
+
+def _sweep(database: Database) -> None:
+    for (name,) in _retried(database.prepare(_STAGING_TABLES).raw):
+        is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
+        with contextlib.suppress(Error):  # its own driver, or another sweep, may have dropped it just now
+            if is_idle.bind(limits.STAGING_IDLE_SECONDS).raw() == [[1]]:
+                _drop(database, str(name))
+
+
+def _drop(database: Database, name: str) -> None:
+    database.prepare(f"DROP TABLE IF EXISTS {name}").run(
+        timeout=database.inner.asker.config.max_query_seconds
+    )
+
+
+def _retried(call: Callable[[], T]) -> T:
+    """Repeat an idempotent call while the database fails over or is overloaded."""
+    unknown: OutcomeUnknown | None = None
+    first_failure = 0.0
+    for failures in count():
+        try:
+            return call()
+        except Error as error:
+            first_failure = first_failure if failures else machine.boottime()
+            unknown = error if isinstance(error, OutcomeUnknown) else unknown
+            has_time = machine.boottime() - first_failure < limits.STAGING_RETRY_SECONDS
+            if not (has_time and isinstance(error, Unavailable | OutcomeUnknown)):
+                # A statement fails only if it ran, and so only if no earlier call was applied.
+                if unknown is None or unknown is error or isinstance(error, StatementError):
+                    raise
+                raise unknown from error
+        machine.here.sleep(_RETRY.delay(failures, machine.here.random()))
+    raise AssertionError("unreachable: the time ends the loop")
