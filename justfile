@@ -88,6 +88,10 @@ awake *args:
 tenants *args:
     uv run --locked --all-extras python -m benchmarks.tenants {{args}}
 
+# measure loads and streamed reads beside run_many and PostgreSQL's COPY, e.g. `just loading --rows 100000 1000000`
+loading *args:
+    uv run --locked --all-extras python -m benchmarks.loading {{args}}
+
 # measure what hibernating databases cost and how fast they wake, e.g. `just hibernation --databases 1000`
 hibernation *args:
     uv run --locked --all-extras python -m benchmarks.hibernation {{args}}
