@@ -16,12 +16,12 @@ from raylite.actors.transfers import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.query import Mode
+from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
-from raylite.policies.transfer import Kind
+from raylite.policies.transfer import Imported, Kind
 from raylite.router.client import loading
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
@@ -258,12 +258,13 @@ async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = 
 
 async def run_file(
     database: AsyncDatabase, path: Path, *, progress: Watch | None = None, timeout: float | None = None
-) -> Asked:
-    """Run a SQL file as `import_file` does, and return its results as `run_script` does. Not part of the public API."""
+) -> tuple[Asked, Imported]:
+    """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
     clock = asyncio.get_running_loop().time
     began = clock()
-    answer = await database._importer(progress, timeout).execute(path)
-    return Asked(answer, 1, 1000 * (clock() - began))
+    found = await database._importer(progress, timeout).execute(path)
+    answer = Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
+    return Asked(answer, 1, 1000 * (clock() - began)), found
 
 
 def _unwatched(step: Step) -> None:

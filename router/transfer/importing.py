@@ -24,7 +24,6 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.query import Answer
 from raylite.policies.transfer import (
     UNNAMED,
     Imported,
@@ -64,10 +63,10 @@ class Importer:
             found.changes, found.rows_read, found.last_row_id, found.size_after, found.region,
         )  # fmt: skip
 
-    async def execute(self, path: Path) -> Answer:
-        """Import a file as `run` does, and return the results of its statements."""
+    async def execute(self, path: Path) -> Imported:
+        """Import a file as `run` does, and keep the results of its statements."""
         _, found = await self._import(path, pipes.display_name(path), keeps_results=True)
-        return Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
+        return found
 
     async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, Imported]:
         """Return the size of the decompressed input, and the primary's response."""
