@@ -173,6 +173,8 @@ def _located(error: Error, where: str) -> Error:
         message = error.message
         if len(message) > _MESSAGE_CHARACTERS:  # SQLite quotes a whole token, such as an unclosed string
             message = f"{message[: _MESSAGE_CHARACTERS // 2]} ... {message[-_MESSAGE_CHARACTERS // 2 :]}"
+        if "\N{NO-BREAK SPACE}" in message:
+            message += ". The text has a no-break space (U+00A0), which SQLite reads as part of a name"
         return type(error)(f"{where}: {message}", error.code, error.offset)
     if isinstance(error, ParameterError):
         return ParameterError(f"{where}: {error.message}", error.advice)

@@ -57,6 +57,8 @@ _TIME_FUNCTIONS: Final = re.compile(
     r"\b(?:date|time|datetime|julianday|unixepoch|strftime)\s*\(", re.IGNORECASE
 )
 """Functions that can receive a time zone modifier as a parameter."""
+_COUNTED_ONLY: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
+"""Stands for a statement of an import that has no result. Describing each one would cost more than running it."""
 
 
 class Tracer:
@@ -217,6 +219,9 @@ class Tracer:
         authorizer = self._authorizer
         authorizer.refusal = None
         columns = tuple([name for name, _ in cursor.get_description()])
+        if self._loading and not (columns or self._keeps_results or is_vacuum(sql)):
+            self._current = _COUNTED_ONLY
+            return True
         readonly = (
             cursor.is_readonly and not authorizer.effects and (columns != () or not changes_triggers(sql))
         )

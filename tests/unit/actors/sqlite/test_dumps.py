@@ -175,6 +175,7 @@ def test_invalid_utf8_survives_only_in_a_dump_of_the_sqlite3_shell(loading):
 
 def test_error_is_short_and_names_the_line(loading):
     assert "line 3 of the SQL file" in str(loading.load("-- one\n\nSELECT ?"))
+    assert "no-break space" in str(loading.load("CREATE\xa0TABLE t (a)"))
     assert len(str(loading.load("SELECT '" + "x" * 50_000))) < 1000
 
 
