@@ -2,25 +2,41 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 from raylite.actors.machine import wall_us
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, ParameterError
 
 Moment = str | int | float | datetime
-"""A bookmark, an ISO 8601 time, seconds since 1970, or a datetime; times without a zone are UTC."""
+"""A bookmark, a time as text, a Unix timestamp, or a datetime. A time without a zone is UTC."""
 
 CLOCK_SKEW_SECONDS: Final = 5.0
 """How far a time may be ahead of this machine's clock and still count as the present."""
+_LEAST_MILLISECONDS: Final = 10**12
+"""A timestamp of 13 digits is in milliseconds. In seconds, it would lie beyond the year 30,000."""
+_UNIT_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+_AGO: Final = re.compile(rf"(\d+(?:\.\d+)?) ?({'|'.join(_UNIT_SECONDS)})s? ago", re.IGNORECASE)
+_UTC_NAME: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
+_DATE_FORMATS: Final = (
+    "%a %b %d %H:%M:%S %z %Y",
+    "%a %b %d %I:%M:%S %p %z %Y",
+    "%a %d %b %Y %H:%M:%S %z",
+    "%a %d %b %Y %I:%M:%S %p %z",
+    "%a %d %b %H:%M:%S %z %Y",
+    "%a, %d %b %Y %H:%M:%S %z",
+)
+"""What `date` prints in English locales, and the format of `date -R` and HTTP."""
 
 
 def bookmark_in(moment: Moment) -> str | None:
     """The moment if it is a bookmark, else None."""
     if isinstance(moment, str):
         try:
-            return str(Bookmark.parse(moment))
+            return str(Bookmark.parse(moment.strip()))
         except BookmarkError:
             return None
     return None
@@ -28,20 +44,37 @@ def bookmark_in(moment: Moment) -> str | None:
 
 def time_us(moment: Moment) -> int:
     """The moment in microseconds since 1970; raises `ParameterError` if it is no time."""
+    given: Any = moment
     try:
         if isinstance(moment, str):
-            moment = (
-                float(moment) if moment.replace(".", "", 1).isdecimal() else datetime.fromisoformat(moment)
-            )
-        if isinstance(moment, datetime):
-            moment = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
-        datetime.fromtimestamp(moment, UTC)  # not every number is a time
-        return round(moment * 1_000_000)
+            given = _parse(" ".join(moment.split()))
+        if isinstance(given, datetime):
+            seconds = (given if given.tzinfo else given.replace(tzinfo=UTC)).timestamp()
+        else:
+            seconds = given / 1000 if _LEAST_MILLISECONDS <= given < 10 * _LEAST_MILLISECONDS else given
+        datetime.fromtimestamp(seconds, UTC)  # not every number is a time
+        return round(seconds * 1_000_000)
     except (ValueError, OverflowError, TypeError, OSError):
         raise ParameterError(
             f"{moment!r} is neither a bookmark nor a valid time",
-            "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, or in seconds since 1970.",
+            "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, in seconds since 1970, "
+            "or as in '10 minutes ago'. A time zone must be UTC or an offset such as +01:00.",
         ) from None
+
+
+def _parse(text: str) -> float | datetime:
+    """Return a timestamp or a time. Raise `ValueError` for a zone such as CST, which has several meanings."""
+    if text.replace(".", "", 1).isdecimal():
+        return float(text)
+    if ago := _AGO.fullmatch(text):
+        return wall_us() / 1_000_000 - float(ago[1]) * _UNIT_SECONDS[ago[2].lower()]
+    with suppress(ValueError):
+        return datetime.fromisoformat(_UTC_NAME.sub("", text))
+    with_offset = re.sub(r"\b(UTC|GMT)\b(?![+-])", "+0000", text)
+    for layout in _DATE_FORMATS:
+        with suppress(ValueError):
+            return datetime.strptime(with_offset, layout)
+    raise ValueError(text)
 
 
 def past_time_us(moment: Moment) -> int:

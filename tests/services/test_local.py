@@ -197,7 +197,7 @@ def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest
         await database.exec("CREATE TABLE t (n)")
         span = await database.span()
         now = span.newest_us / 1e6
-        for never in (now * 1000, now + 1e6, -1e15):
+        for never in (now * 1e6, now + 1e6, -1e15):
             with pytest.raises(ParameterError, match=r"in the future|neither a bookmark"):
                 await database.restore(never)
         cold, away = world.runtime.settings.cold, str(tmp_path / "away")
