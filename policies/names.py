@@ -9,30 +9,18 @@ from __future__ import annotations
 import re
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.limits import NAME_CHARACTERS
+from raylite.policies.name_rules import broken_rule
 
 REGION_CHARACTERS = 63
 """Ray's own limit for the value of a node label."""
 
-_DATABASE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-_ID = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _REGION = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
 
 def database_name(text: str) -> str:
     """`text`, if a user's database may have that name; else raises `InvalidName`."""
-    if not 0 < len(text) <= NAME_CHARACTERS:
-        raise InvalidName(text[:80], f"a database name must have 1 to {NAME_CHARACTERS} characters")
-    if _DATABASE.fullmatch(text) is None:
-        rule = (
-            "a database name can contain only ASCII letters, digits, '-' and '_', "
-            "and must start with a letter or digit"
-        )
-        raise InvalidName(text, rule)
-    if _ID.fullmatch(text) is not None:
-        raise InvalidName(
-            text, "a database name must not look like a database id (32 hexadecimal digits or a UUID)"
-        )
+    if rule := broken_rule(text):
+        raise InvalidName(text[:80], rule)
     return text
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error
+from raylite.policies.name_rules import broken_rule, is_database_id
 
 _NOT_APPLIED = "Nothing was applied."
 
@@ -153,11 +154,14 @@ class DatabaseNotFound(Invalid):
     def __init__(self, name: str, other: str = "") -> None:
         super().__init__(name, other)
         self.name, self.other = name, other
-        self.advice = (
-            "Connect again to use the new database."
-            if other
-            else f"See `raylite list` for existing databases, or run `raylite create {name}`."
-        )
+        if other:
+            self.advice = "Connect again to use the new database."
+        elif is_database_id(name):
+            self.advice = "See `raylite list` for existing databases."
+        elif rule := broken_rule(name):
+            self.advice = f"That is not a valid name: {rule}. See `raylite list` for existing databases."
+        else:
+            self.advice = f"See `raylite list` for existing databases, or run `raylite create {name}`."
 
     def _describe(self) -> str:
         if self.other:

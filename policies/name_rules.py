@@ -1,0 +1,30 @@
+"""The rule for database names. It is separate from `names`, because the error classes need it too."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raylite.policies.limits import NAME_CHARACTERS
+
+_DATABASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_ID: Final = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+
+
+def is_database_id(text: str) -> bool:
+    """Return whether the text has the form of a database id."""
+    return _ID.fullmatch(text) is not None
+
+
+def broken_rule(text: str) -> str:
+    """Return the rule that the text breaks as the name of a user's database, or "" if the name is valid."""
+    if not 0 < len(text) <= NAME_CHARACTERS:
+        return f"a database name must have 1 to {NAME_CHARACTERS} characters"
+    if _DATABASE.fullmatch(text) is None:
+        return (
+            "a database name can contain only ASCII letters, digits, '-' and '_', "
+            "and must start with a letter or digit"
+        )
+    if is_database_id(text):
+        return "a database name must not look like a database id (32 hexadecimal digits or a UUID)"
+    return ""
