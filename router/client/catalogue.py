@@ -13,19 +13,11 @@ from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import (
-    DatabaseNotFound,
-    NoQuorum,
-    ParameterError,
-    Unreachable,
-)
+from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import REGISTRY
 from raylite.router.client.background import background
-from raylite.router.client.lifecycle import (
-    init,
-    joined_settings,
-)
+from raylite.router.client.lifecycle import init, joined_settings
 from raylite.router.client.process import process
 from raylite.router.client.runtime import own_region
 
@@ -55,8 +47,7 @@ def list_databases(pattern: str = "*") -> list[str]:
         assert raylite.list_databases("tenant-*") == []
         ```
     """
-    if not isinstance(pattern, str):
-        raise ParameterError(f"the pattern must be a str, not {type(pattern).__name__}")
+    check_str(pattern, "the pattern")
     init()
     return background.run(_names(pattern)) if pattern else []  # the registry reads "" as "*"
 
@@ -106,6 +97,7 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
         assert "scratch" not in raylite.list_databases()
         ```
     """
+    check_str(name, "the database's name")
     init()
     try:
         with handles.changing(name):
@@ -139,6 +131,12 @@ async def find_database(
     if create:
         return await _ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
     return await _ask_registry(lambda registry: registry.lookup(name))
+
+
+def check_str(value: object, what: str) -> None:
+    """Raise `ParameterError` if a name or pattern is not a string."""
+    if not isinstance(value, str):
+        raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
 
 
 def registry_actor(seconds: float = limits.START_SECONDS) -> Registry:

@@ -8,19 +8,15 @@ from functools import partial
 
 from raylite.actors.executor import to_daemon_thread
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.errors import NotAllowed
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import Settings
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
-from raylite.router.client.catalogue import find_database
+from raylite.router.client.catalogue import check_str, find_database
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.handle_router import SystemReference
-from raylite.router.client.lifecycle import (
-    init,
-    join_for_handle,
-    joined_settings,
-)
+from raylite.router.client.lifecycle import init, join_for_handle, joined_settings
 from raylite.router.client.process import process
 from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, own_region
@@ -95,8 +91,7 @@ async def connect_async(
         assert asyncio.run(count_orders()) == 2
         ```
     """
-    if not isinstance(name, str):
-        raise ParameterError(f"the database's name must be a str, not {type(name).__name__}")
+    check_str(name, "the database's name")
     mode = PlacementMode.parse(placement)
     joined = await joined_settings()
     here = region or own_region(joined)

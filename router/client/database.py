@@ -26,11 +26,7 @@ from raylite.router.client import loading
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.parameters import Bindable, checked, seconds_of
-from raylite.router.client.results import (
-    Asked,
-    Result,
-    results_of,
-)
+from raylite.router.client.results import Asked, Result, results_of
 from raylite.router.client.session_order import SessionAsker
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
 from raylite.router.client.statements import AsyncPast, AsyncQueries, AsyncStatement, batch_of
@@ -90,7 +86,7 @@ class AsyncDatabase(AsyncQueries):
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
-        self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
+        self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements on the primary in one transaction. See `Database.batch`."""
         return await batch_of(self._asker, statements, timeout)

@@ -15,9 +15,7 @@ from raylite.actors.cluster import system
 from raylite.actors.cluster.local import LocalSystem, surroundings
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config
-from raylite.policies.errors import (
-    NotAllowed,
-)
+from raylite.policies.errors import NotAllowed
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
 from raylite.router.client.lifecycle import (

@@ -20,10 +20,7 @@ from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.executor import to_daemon_thread
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config, checked_overrides
-from raylite.policies.errors import (
-    NotAllowed,
-    Unreachable,
-)
+from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention

@@ -2,74 +2,117 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain
-from typing import Final, cast
+from typing import Any, Final, TypeVar
 
 from raylite.policies import limits
 from raylite.policies.config import Config
-from raylite.policies.errors import (
-    LimitExceeded,
-    ParameterError,
-)
+from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.policies.sql_tokens import TokenKind, tokens_of
 from raylite.policies.validation import check
+from raylite.router.client.conversion import Bindable, to_value, type_name
 
-Bindable = None | bool | int | float | str | bytes | bytearray | memoryview
-"""The types that `bind` accepts. SQLite has no booleans: True and False become 1 and 0."""
-Parameters = Sequence[Bindable]
-"""The values that `execute` accepts for a statement's parameters."""
+__all__ = [
+    "Bindable",
+    "Parameters",
+    "bound",
+    "checked",
+    "counted",
+    "listed",
+    "seconds_of",
+    "values",
+    "with_rows",
+]
+
+T = TypeVar("T")
+Parameters = Sequence[Bindable] | Mapping[str, Bindable]
+"""The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
+_PLAIN: Final = frozenset({int, float, str, bytes, type(None)})
+_CACHED_STATEMENTS: Final = 16
+"""The number of statements whose parameter names are kept, so that `with_rows` reads the SQL only once."""
+
+
+def values(given: Iterable[object]) -> tuple[Value, ...]:
+    """Convert values to SQLite types. Raise `ParameterError` for an unsupported type."""
+    return tuple([to_value(one, position) for position, one in enumerate(given, 1)])
 
 
 def bound(sql: str, params: Parameters) -> Statement:
     """Validate a statement with its values and return it."""
-    if not _is_row(params):
-        raise ParameterError(
-            f"the parameters must be a sequence of values, not {_type_name(params)}",
-            "For a single value, write `(value,)` or `[value]`.",
-        )
+    if params.__class__ is not tuple and params.__class__ is not list:
+        params = _in_order(checked(Mode.RUN, sql).sql, params)
     return checked(Mode.RUN, sql, values(params))
-
-
-def values(given: Sequence[Bindable]) -> tuple[Value, ...]:
-    """Convert values to SQLite types. Raise `ParameterError` for an unsupported type."""
-    return tuple([_value(position, one) for position, one in enumerate(given, 1)])
 
 
 def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
     """Validate a statement or script and return it. Raise the same errors as the server would."""
     if not isinstance(sql, str):
-        raise ParameterError(f"the SQL must be a str, not {_type_name(sql)}")
+        raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
     statement = Statement(sql, params)
     check(Query("", mode, (statement,), "", 0.0))
     return statement
 
 
-def _is_row(given: object) -> bool:
-    return isinstance(given, Sequence) and not isinstance(given, str | bytes | bytearray | memoryview)
+def _in_order(sql: str, params: Any) -> tuple[Any, ...]:
+    """Return the values of a sequence, a NumPy row or a mapping in the order of the statement's parameters."""
+    if isinstance(params, Mapping):
+        names = _parameter_names(sql)
+        try:
+            return tuple([params[name] for name in names])
+        except KeyError as error:
+            raise ParameterError(f"no value was given for the parameter {error}") from None
+    if isinstance(params, Sequence) and not isinstance(params, str | bytes | bytearray | memoryview):
+        return tuple(params)
+    numpy = sys.modules.get("numpy")
+    if numpy and (isinstance(params, numpy.void) or (isinstance(params, numpy.ndarray) and params.ndim)):
+        return tuple(params)
+    raise ParameterError(
+        f"the parameters must be a sequence of values or a mapping, not {type_name(params)}",
+        "For a single value, write `(value,)` or `[value]`.",
+    )
 
 
-_PLAIN: Final = frozenset({int, float, str, bytes, type(None)})
+@lru_cache(_CACHED_STATEMENTS)
+def _parameter_names(sql: str) -> tuple[str, ...]:
+    """Return the names of the parameters in the order of their first use, which is how SQLite numbers them."""
+    markers = dict.fromkeys(text for _, text, _ in tokens_of(sql, TokenKind.PARAMETER))
+    if any(marker.startswith("?") for marker in markers):
+        raise ParameterError(
+            "a mapping cannot supply the value for a `?` parameter",
+            "Pass a sequence, or use `:name` parameters.",
+        )
+    return tuple(marker[1:] for marker in markers)
 
 
 def with_rows(sql: str, rows: Iterable[object]) -> Statement:
-    """Validate a statement with many rows of values and return it. Raise the same errors as the server would."""
+    """Validate a statement with many rows of values and return it. Raise the same errors as the server would.
+
+    The statement has no rows if `rows` is empty. The server rejects such a statement.
+    """
     text, given = checked(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
-    for number, row in enumerate(rows, 1):
-        if not (row.__class__ is tuple or _is_row(row)):
-            raise ParameterError(
-                f"row {number}: each row of parameters must be a sequence of values, not {_type_name(row)}"
-            )
-        given.append(tuple(cast("Sequence[Value]", row)))
+    for row in rows:
+        try:
+            given.append(row if row.__class__ is tuple else _in_order(text, row))
+        except ParameterError as error:
+            raise _in_row(len(given) + 1, error) from None
     if not _PLAIN.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
             try:
                 given[at] = values(row)
             except ParameterError as error:
-                raise ParameterError(f"row {at + 1}: {error.message}") from None
+                raise _in_row(at + 1, error) from None
     statement = Statement(text, (), tuple(given))
-    check(Query("", Mode.MANY, (statement,), "", 0.0))
+    if given:
+        check(Query("", Mode.MANY, (statement,), "", 0.0))
     return statement
+
+
+def _in_row(number: int, error: ParameterError) -> ParameterError:
+    return ParameterError(f"row {number}: {error.message}", error.advice)
 
 
 def seconds_of(timeout: object, default: float, config: Config) -> float:
@@ -90,29 +133,14 @@ def seconds_of(timeout: object, default: float, config: Config) -> float:
     return float(timeout)
 
 
-def _value(position: int, value: Bindable) -> Value:
-    match value:
-        case None:
-            return None
-        case bool() | int():
-            return int(value)  # exact: an IntEnum, too, travels as its number
-        case float():
-            return float(value)
-        case str():
-            return str.__str__(value)  # not `str(value)`, which for a mixed-in Enum is its name
-        case bytes() | bytearray() | memoryview():
-            return bytes(value)
-        case _:
-            raise ParameterError(
-                f"parameter {position}: unsupported type {_type_name(value)}; "
-                "expected None, bool, int, float, str or bytes"
-            )
-
-
-def _type_name(value: object) -> str:
-    """Return the name of the value's type, with its module unless the type is built in."""
-    kind = type(value)
-    return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
+def listed(statements: Iterable[T]) -> Iterable[T]:
+    """Return the statements of a batch. Raise `ParameterError` for a single statement that is not in a list."""
+    if isinstance(statements, str) or not isinstance(statements, Iterable):
+        raise ParameterError(
+            f"a batch must be a list of statements, not {type_name(statements)}",
+            "To run an SQL script, use `exec`.",
+        )
+    return statements
 
 
 def counted(texts: Sequence[Statement]) -> tuple[Statement, ...]:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
+from typing import TYPE_CHECKING, overload
 
 import msgspec
 
 from raylite.actors.stream.codec import from_failure
-from raylite.policies.errors import (
-    PartlyApplied,
-    StatementError,
-)
+from raylite.policies.errors import PartlyApplied, StatementError
 from raylite.policies.query import Answer, Rows, Value
+from raylite.router.client import frames, previews
+from raylite.router.client.records import Record, record_class
 from raylite.router.query.ports import Reply
 
+if TYPE_CHECKING:
+    import pandas
+    import pyarrow
+
 Row = dict[str, Value]
+_Table = tuple[tuple[str, ...], list[tuple[Value, ...]]]
 
 
 class Timings(msgspec.Struct, frozen=True):
@@ -67,6 +72,17 @@ class Meta(msgspec.Struct, frozen=True):
 class Result(msgspec.Struct, frozen=True, dict=True):
     """The rows and metadata that one statement returned.
 
+    Iteration and indexing give each row as a `Record`, and `len` gives the number of rows. A result is always true,
+    even if it has no rows. In a notebook, a result shows its first rows as a table.
+
+    Example:
+        ```python
+        result = db.execute("SELECT customer, qty FROM orders ORDER BY id")
+        assert result.columns == ("customer", "qty")
+        assert result.rows == [("ada", 3), ("grace", 5)]
+        assert [row["qty"] for row in result] == [3, 5]
+        ```
+
     Attributes:
         results: The rows, each as a dict from column name to value. If several columns share a name, the dict holds
             the value of the last such column. `rows` has all columns.
@@ -90,13 +106,112 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         """The rows, each as a tuple with one value for each name in `columns`."""
         return self._table[1]
 
+    def fetchone(self) -> Record | None:
+        """Return the next row that has not been fetched, or None after the last row, as a DB-API cursor does.
+
+        Fetching does not affect iteration, `rows` or `results`.
+
+        Example:
+            ```python
+            (count,) = db.execute("SELECT count(*) FROM orders").fetchone()
+            assert count == 2
+            ```
+        """
+        return next(self._unfetched, None)
+
+    def fetchall(self) -> list[Record]:
+        """Return all rows that have not been fetched, as a DB-API cursor does."""
+        return list(self._unfetched)
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """Return the rows as a pandas data frame.
+
+        An integer column with NULLs has the nullable type `Int64`. A column of integers and reals has the type
+        `float64`, unless that would round an integer. Any other column with mixed types has the type `object`.
+
+        Raises:
+            ModuleNotFoundError: pandas is not installed.
+
+        Example:
+            ```python
+            frame = db.execute("SELECT customer, qty FROM orders").to_pandas()
+            assert frame["qty"].sum() == 8
+            ```
+        """
+        return frames.to_pandas(*self._table)
+
+    def to_arrow(self) -> pyarrow.Table:
+        """Return the rows as an Arrow table.
+
+        Each column has the type `int64`, `float64`, `string` or `binary`, or `null` if it has no values. A column of
+        integers and reals has the type `float64`.
+
+        Raises:
+            TypeError: A column has any other mix of types, or has reals and an integer beyond 2^53.
+            ModuleNotFoundError: pyarrow is not installed.
+
+        Example:
+            ```python
+            table = db.execute("SELECT customer, qty FROM orders").to_arrow()
+            assert table.num_rows == 2
+            ```
+        """
+        return frames.to_arrow(*self._table)
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self.to_arrow().__arrow_c_stream__(requested_schema)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def __bool__(self) -> bool:
+        return True  # programs test `if result:` to tell a result from None
+
+    def __iter__(self) -> Iterator[Record]:
+        return map(record_class(self.columns), self.rows)
+
+    @overload
+    def __getitem__(self, index: int) -> Record: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Record]: ...
+    def __getitem__(self, index: int | slice) -> Record | list[Record]:
+        record = record_class(self.columns)
+        return [*map(record, self.rows[index])] if isinstance(index, slice) else record(self.rows[index])
+
+    def __repr__(self) -> str:
+        return f"<result: {previews.as_text(*self._table, self.meta.changes)}>"
+
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr` instead of printing every row."""
+
+    def _repr_html_(self) -> str:
+        return previews.as_html(*self._table, self.meta.changes)
+
+    def __reduce__(self) -> tuple[Callable[..., Result], tuple[object, ...]]:
+        return _restored, (self.results, self.meta, self.success, self._table)
+
+    def __copy__(self) -> Result:
+        return _restored(self.results, self.meta, self.success, self._table)
+
     @cached_property
-    def _table(self) -> tuple[tuple[str, ...], list[tuple[Value, ...]]]:
+    def _table(self) -> _Table:
         """The columns and rows. `results_of` sets them. A result that was decoded from JSON has only its dicts."""
         return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
 
-    def __iter__(self) -> Iterator[tuple[Value, ...]]:
-        return iter(self.rows)
+    @cached_property
+    def _unfetched(self) -> Iterator[Record]:
+        return iter(self)
+
+
+def _restored(results: list[Row], meta: Meta, success: bool, table: _Table) -> Result:
+    result = Result(results, meta, success)
+    result.__dict__["_table"] = table
+    return result
+
+
+def nothing_sent() -> Result:
+    """Return the result of a call that had nothing to run, and so sent no request."""
+    return Result([], Meta("", "", False, Timings(0.0, 0.0), 0.0, 0, 0, False, 0, 0, 0, 0))
 
 
 def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:

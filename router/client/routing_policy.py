@@ -9,9 +9,7 @@ from raylite.actors.registry.routing import Routing
 from raylite.policies.routing import RoutingPolicy
 from raylite.policies.system import ROUTING
 from raylite.router.client.background import background
-from raylite.router.client.lifecycle import (
-    init,
-)
+from raylite.router.client.lifecycle import init
 from raylite.router.client.process import process
 
 

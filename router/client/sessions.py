@@ -29,11 +29,7 @@ from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.router.client.askers import Asker
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.parameters import checked, counted, seconds_of
-from raylite.router.client.results import (
-    Asked,
-    Result,
-    asked_of,
-)
+from raylite.router.client.results import Asked, Result, asked_of
 from raylite.router.client.session_order import SessionAsker, recalled
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, batch_of
 from raylite.router.query.write import WritePermit
@@ -77,7 +73,7 @@ class AsyncSession(AsyncQueries):
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
-        self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
+        self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this session. See `Database.batch`."""
         return await batch_of(self._asker, statements, timeout)
@@ -322,7 +318,7 @@ class AsyncTransaction(AsyncQueries):
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
-        self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
+        self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this transaction. See `Transaction.batch`."""
         return await batch_of(self._asker, statements, timeout)

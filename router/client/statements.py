@@ -4,24 +4,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import overload
 
-from raylite.policies.errors import (
-    ParameterError,
-)
+from raylite.policies.errors import ParameterError
 from raylite.policies.query import Mode, Value
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker, PrimaryAsker
-from raylite.router.client.parameters import Bindable, Parameters, bound, checked, counted, values, with_rows
-from raylite.router.client.results import (
-    Asked,
-    Result,
-    Row,
-    as_lists,
-    first_of,
-    results_of,
+from raylite.router.client.conversion import type_name
+from raylite.router.client.parameters import (
+    Bindable,
+    Parameters,
+    bound,
+    checked,
+    counted,
+    listed,
+    values,
+    with_rows,
 )
+from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
 from raylite.router.query.write import WritePermit
 
 
@@ -64,9 +65,12 @@ class AsyncStatement:
     run = all
     """Run the statement and return its result. This is another name for `all`, usual for writes."""
 
-    async def run_many(self, rows: Iterable[Sequence[Bindable]], *, timeout: float | None = None) -> Result:
+    async def run_many(self, rows: Iterable[Parameters], *, timeout: float | None = None) -> Result:
         """Run the statement once for each row of values, atomically. See `Statement.run_many`."""
-        asked = await self._asker.ask(Mode.MANY, (with_rows(self.sql, rows),), timeout)
+        text = with_rows(self.sql, rows)
+        if not text.rows:
+            return nothing_sent()
+        asked = await self._asker.ask(Mode.MANY, (text,), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
@@ -108,6 +112,12 @@ class AsyncQueries:
         """Run one statement and return its result. See `Database.execute`."""
         return await AsyncStatement(self._asker, bound(sql, params)).all(timeout=timeout)
 
+    async def executemany(
+        self, sql: str, rows: Iterable[Parameters], *, timeout: float | None = None
+    ) -> Result:
+        """Run one statement once for each row of values, atomically. See `Database.executemany`."""
+        return await AsyncStatement(self._asker, checked(Mode.RUN, sql)).run_many(rows, timeout=timeout)
+
 
 class AsyncPast(AsyncQueries):
     """The asyncio version of `Past`: a read-only view of a database at an earlier point in its history.
@@ -134,7 +144,7 @@ class AsyncPast(AsyncQueries):
         return AsyncStatement(self._asker, checked(Mode.RUN, sql))
 
     async def batch(
-        self, statements: Iterable[AsyncStatement], *, timeout: float | None = None
+        self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several read-only statements on the past state. See `Past.batch`."""
         return await batch_of(self._asker, statements, timeout)
@@ -142,11 +152,22 @@ class AsyncPast(AsyncQueries):
 
 async def batch_of(
     asker: Asker,
-    statements: Iterable[AsyncStatement],
+    statements: Iterable[AsyncStatement | str],
     seconds: float | None,
     permit: WritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
-    texts = counted([one.text_for(asker.database_id) for one in statements])
+    texts = counted([_text_of(one, asker) for one in listed(statements)])
     asked = await asker.ask(Mode.BATCH, texts, seconds, permit)
     return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
+
+
+def _text_of(statement: object, asker: Asker) -> Text:
+    if isinstance(statement, AsyncStatement):
+        return statement.text_for(asker.database_id)
+    if isinstance(statement, str):
+        return checked(Mode.RUN, statement)
+    raise ParameterError(
+        f"an item of the batch has the unsupported type {type_name(statement)}",
+        "Use an SQL string, or `prepare(sql).bind(...)` on the same handle.",
+    )

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         shutdown,
     )
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.records import Record
     from raylite.router.client.results import Meta, Result, Timings
     from raylite.router.client.sessions import AsyncSession, AsyncTransaction
     from raylite.router.client.statements import AsyncPast, AsyncStatement
@@ -78,6 +79,7 @@ _LAZY: Final = {
         "shutdown",
     ),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "router.client.records": ("Record",),
     "router.client.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
     "router.client.statements": ("AsyncPast", "AsyncStatement"),
@@ -128,6 +130,7 @@ __all__ = [
     "PartlyApplied",
     "Past",
     "QueryNotFound",
+    "Record",
     "Restored",
     "Result",
     "Session",

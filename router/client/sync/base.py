@@ -8,15 +8,13 @@ from functools import partial
 from typing import TypeVar
 
 from raylite.policies import limits
-from raylite.policies.errors import OutcomeUnknown, TransactionLost, Unreachable
+from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker
 from raylite.router.client.background import background
 from raylite.router.client.parameters import counted, seconds_of
-from raylite.router.client.results import (
-    Asked,
-)
+from raylite.router.client.results import Asked
 from raylite.router.client.sessions import TransactionAsker
 from raylite.router.query.write import WritePermit
 
@@ -44,6 +42,8 @@ class Blocking:
         seconds, permit = self._timeout(timeout), WritePermit()
         try:
             return background.run(ask(seconds, permit), seconds + limits.THREAD_GRACE_SECONDS)
+        except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
+            raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
             if isinstance(self._asker, TransactionAsker):
                 call_soon(partial(self._asker.abort, error.reason))

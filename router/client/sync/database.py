@@ -19,10 +19,7 @@ from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.client.moments import Moment
 from raylite.router.client.parameters import checked, seconds_of
-from raylite.router.client.results import (
-    Result,
-    results_of,
-)
+from raylite.router.client.results import Result, results_of
 from raylite.router.client.sync.base import run_read_only
 from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.queries import Queries
@@ -97,11 +94,11 @@ class Database(Queries):
         """
         return Statement(self._inner.prepare(sql), self._seconds)
 
-    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+    def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several statements on the primary in one transaction. If any statement fails, no statement is applied.
 
         Args:
-            statements: The statements to run, in order.
+            statements: The statements to run, in order. A statement without parameters can be an SQL string.
             timeout: The time limit for the whole batch, in seconds. The default is 30.
 
         Returns:
@@ -228,8 +225,9 @@ class Database(Queries):
         is not in the retained history.
 
         Args:
-            moment: A bookmark or a time. A time is a `datetime`, an ISO 8601 string or a Unix timestamp in seconds,
-                and selects the last write at or before that time. A time without a time zone is read as UTC.
+            moment: A bookmark or a time. A time is a `datetime`, an ISO 8601 string, a Unix timestamp in seconds or
+                milliseconds, or a phrase such as `"10 minutes ago"`. It selects the last write at or before that
+                time. A time without a time zone is read as UTC.
             anywhere: Whether to run the view's queries on the nearest replica instead of the primary. The replica's
                 node builds the past state from cold storage and caches it.
 

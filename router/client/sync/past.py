@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raylite.router.client.results import (
-    Result,
-)
+from raylite.router.client.results import Result
 from raylite.router.client.statements import AsyncPast
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
@@ -34,7 +32,7 @@ class Past(Queries):
         """
         return Statement(self._inner.prepare(sql), self._seconds)
 
-    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+    def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several read-only statements on the past state, and return one result for each statement.
 
         See `Database.batch` for the arguments and errors.

@@ -9,9 +9,7 @@ from raylite.actors.machine import boottime
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.deprecated import answer_mode
-from raylite.router.client.results import (
-    Result,
-)
+from raylite.router.client.results import Result
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import LEAST_SECONDS
 from raylite.router.client.sync.queries import Queries
@@ -57,7 +55,7 @@ class Session(Queries):
         """
         return Statement(self._inner.prepare(sql), self._seconds)
 
-    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+    def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several statements atomically in this session, and return one result for each statement.
 
         See `Database.batch` for the arguments and errors.

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import partial
 from typing import overload
 
 from raylite.actors.machine import boottime
 from raylite.policies.query import Mode, Value
-from raylite.router.client.parameters import Bindable, with_rows
-from raylite.router.client.results import (
-    Asked,
-    Result,
-    Row,
-    as_lists,
-    first_of,
-    results_of,
-)
+from raylite.router.client.parameters import Bindable, Parameters, with_rows
+from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
 from raylite.router.client.statements import AsyncStatement
 from raylite.router.client.sync.base import LEAST_SECONDS, Blocking
 
@@ -57,8 +50,10 @@ class Statement(Blocking):
         The number of values is checked when the statement runs.
 
         Args:
-            *values: One value for each parameter, in order. Each value is None, a bool, int, float or str, or a
-                bytes-like object. A bool is stored as 0 or 1, and NaN is stored as NULL.
+            *values: One value for each parameter, in order. Each value is None, a bool, int, float or str, a date or
+                time, or a bytes-like object. A bool is stored as 0 or 1, NaN as NULL, and a date or time as ISO 8601
+                text such as `2026-01-31 12:00:00`. A NumPy or Arrow scalar is stored like the equal Python value, and
+                a NumPy array of numbers as a blob of its elements in C order.
 
         Raises:
             ParameterError: A value has an unsupported type, an integer does not fit in 64 bits, or a string contains
@@ -116,20 +111,21 @@ class Statement(Blocking):
         """
         return self.all(timeout=timeout)
 
-    def run_many(self, rows: Iterable[Sequence[Bindable]], *, timeout: float | None = None) -> Result:
+    def run_many(self, rows: Iterable[Parameters], *, timeout: float | None = None) -> Result:
         """Run the statement once for each row of values, atomically. If any row fails, no row is applied.
 
         For bulk writes, this method is much faster than a batch with one statement for each row.
 
         Args:
-            rows: The rows. Each row is a sequence of the values that `bind` accepts.
+            rows: The rows. Each row is a sequence of the values that `bind` accepts, a row of a NumPy array, or a
+                mapping for named parameters. If there are no rows, no request is sent.
             timeout: The time limit for the call, in seconds. The default is 30.
 
         Returns:
             A single result whose `meta.changes` is the total for all rows. The output of `RETURNING` is discarded.
 
         Raises:
-            ParameterError: `rows` is empty, or contains an invalid row or value.
+            ParameterError: `rows` contains an invalid row or value.
             LimitExceeded: There are more than 100,000 rows.
             Error: The statement failed. See `Statement.all`.
 
@@ -141,6 +137,8 @@ class Statement(Blocking):
             ```
         """
         text = with_rows(self.sql, rows)  # on this thread, because a generator may itself run queries
+        if not text.rows:
+            return nothing_sent()
         asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
@@ -176,7 +174,7 @@ class Statement(Blocking):
         return first_of(self._ask(timeout).answer.results[0], column)
 
     def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
-        """Run the statement and return each row as a list. Unlike `all`, `raw` keeps columns that share a name.
+        """Run the statement and return each row as a list. Columns that share a name are all kept.
 
         Args:
             column_names: Whether to put a list of the column names before the first row.

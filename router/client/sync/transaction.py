@@ -12,9 +12,7 @@ from raylite.policies.errors import OutcomeUnknown
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.background import background
-from raylite.router.client.results import (
-    Result,
-)
+from raylite.router.client.results import Result
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.base import call_soon
 from raylite.router.client.sync.queries import Queries
@@ -66,7 +64,7 @@ class Transaction(Queries):
         """
         return Statement(self._inner.prepare(sql), self._seconds)
 
-    def batch(self, statements: Iterable[Statement], *, timeout: float | None = None) -> list[Result]:
+    def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several statements atomically in this transaction, and return one result for each statement.
 
         After an SQL error, the batch is rolled back and the transaction stays open. See `Database.batch` for the

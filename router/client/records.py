@@ -1,0 +1,45 @@
+"""The rows that iteration over a `Result` yields: tuples whose values can also be looked up by column name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, ClassVar, Final
+
+from raylite.policies.query import Value
+
+_CACHED_SHAPES: Final = 256
+"""The number of column lists whose `Record` subclass is kept."""
+
+
+class Record(tuple[Value, ...]):
+    """One row of a `Result`. It is a tuple, and `record["name"]` and `dict(record)` work too, as with `sqlite3.Row`.
+
+    If several columns share a name, the name selects the last of them, as in `Result.results`.
+    """
+
+    __slots__ = ()
+    _fields: ClassVar[tuple[str, ...]] = ()
+    """The column names. pandas and other libraries look for this attribute of named tuples."""
+    _positions: ClassVar[dict[str, int]] = {}
+
+    def __getitem__(self, key: Any) -> Any:
+        return tuple.__getitem__(self, self._positions[key] if isinstance(key, str) else key)
+
+    def __reduce__(self) -> tuple[Callable[..., Record], tuple[object, ...]]:
+        return _record, (self._fields, tuple(self))
+
+    def keys(self) -> list[str]:
+        """Return the column names, in order."""
+        return list(self._fields)
+
+
+@lru_cache(_CACHED_SHAPES)
+def record_class(columns: tuple[str, ...]) -> type[Record]:
+    """Return the class for rows with these columns. The class holds the names, so a row is as small as a tuple."""
+    positions = {name: position for position, name in enumerate(columns)}
+    return type("Record", (Record,), {"__slots__": (), "_fields": columns, "_positions": positions})
+
+
+def _record(columns: tuple[str, ...], values: tuple[Value, ...]) -> Record:
+    return record_class(columns)(values)
