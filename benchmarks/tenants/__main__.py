@@ -10,6 +10,8 @@ import asyncio
 import random
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -42,6 +44,7 @@ SETTLE_SECONDS = 15.0
 IDLE_SECONDS = 20.0
 CALLERS = 16
 WAKES = 50
+MOST_ERRORS = 1000
 
 console = Console()
 figures: dict[str, object] = {}
@@ -103,12 +106,26 @@ async def add_replicas(count: int) -> float:
     return added
 
 
+async def retried(errors: list[str], work: Callable[..., Awaitable[None]], *arguments: str) -> None:
+    """Run `work` until it succeeds, and list its errors. One error must not end a run of an hour."""
+    while True:
+        try:
+            return await work(*arguments)
+        except raylite.Error as error:
+            errors.append(error.summary)
+            console.print(f"{time.strftime('%X')} {error}", markup=False)
+            if len(errors) > MOST_ERRORS:
+                raise
+            await asyncio.sleep(1)
+
+
 async def grow(first: int, total: int, load_seconds: float) -> None:
     """Create more tenants than the hosts keep open, then put a skewed load on all of them."""
     began, memory = time.monotonic(), [memory_mb()]
-    step = max(1, (total - first) // 10)
+    errors: list[str] = []
+    step, create = max(1, (total - first) // 10), partial(retried, errors, first_write)
     for start in range(first, total, step):
-        await for_each(map(name_of, range(start, min(total, start + step))), CALLERS, first_write)
+        await for_each(map(name_of, range(start, min(total, start + step))), CALLERS, create)
         memory.append(memory_mb())
         console.print(f"{time.strftime('%X')} {min(total, start + step):,} tenants, {memory[-1]:,.0f} MB")
     note("created_per_second", (total - first) / (time.monotonic() - began))
@@ -119,11 +136,12 @@ async def grow(first: int, total: int, load_seconds: float) -> None:
         while time.monotonic() < until:
             rank = int((total + 1) ** chance.random()) - 1  # Zipf's law: a tenant's share is about 1 / rank
             sql = faults.INSERT if chance.random() < 0.2 else "SELECT max(rowid) FROM t"
-            await query(name_of(rank * 7919 % total), sql)
+            await retried(errors, query, name_of(rank * 7919 % total), sql)
             queries += 1
 
     await asyncio.gather(*(caller() for _ in range(CALLERS)))
     note("skewed_per_second", queries / load_seconds)
+    note("errors", len(errors))
     note("total_mb", [round(one) for one in (*memory, memory_mb())])
     await asyncio.sleep(SETTLE_SECONDS)
     note("operator_ms_all", await operator_ms())

@@ -50,7 +50,7 @@ async def for_each(items: Iterable[T], width: int, work: Callable[[T], Awaitable
 async def first_write(name: str) -> None:
     """Create a database and create a table in it."""
     database = await raylite.connect_async(name, create=True)
-    await database.prepare("CREATE TABLE t (a INTEGER)").run(timeout=TIMEOUT_SECONDS)
+    await database.prepare("CREATE TABLE IF NOT EXISTS t (a INTEGER)").run(timeout=TIMEOUT_SECONDS)
 
 
 async def query(name: str, sql: str = "SELECT count(*) FROM t") -> None:
