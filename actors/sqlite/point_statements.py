@@ -66,6 +66,9 @@ class PointStatements:
                 opcodes = self._internal.opcodes(sql, statement.params)
             except apsw.Error:
                 return
+            except UnicodeDecodeError:  # EXPLAIN shows a blob literal as text
+                self._plans.put(sql, _Plan.OTHER)
+                return
             self._plans.put(sql, _Plan.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _Plan.POINT)
 
     def _forget_old_schema(self) -> bool:

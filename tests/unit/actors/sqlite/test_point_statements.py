@@ -93,3 +93,7 @@ def test_large_parameter_needs_a_thread(engine):
 def test_inspecting_a_write_does_not_run_it(engine):
     run(engine, "INSERT INTO t (n) VALUES (?)", 1, times=3)
     assert engine.execute(run(engine, "SELECT count(*) FROM t"), 5.0).results[0].rows == [(3,)]
+
+
+def test_blob_literal_that_is_not_utf8_does_not_break_planning(engine):
+    assert not engine.is_point_query(run(engine, "INSERT INTO t (n) VALUES (x'63e9')"))
