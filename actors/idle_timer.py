@@ -14,18 +14,18 @@ class IdleTimer:
 
     Attributes:
         queries: The queries in progress with their arrival times, keyed by `id()`.
-        has_transfers: Returns whether an import or export is open. That is work, even between its requests.
+        holds: Each returns whether an import, export or cursor is open. That is work, even between its requests.
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
         self._clock, self._last, self._busy = clock, clock(), 0
         self.queries: dict[int, tuple[Query, float]] = {}
-        self.has_transfers: Callable[[], bool] = lambda: False
+        self.holds: list[Callable[[], bool]] = []
 
     @property
     def seconds(self) -> float:
         """The idle time, which is 0.0 while work is in progress."""
-        return 0.0 if self._busy or self.has_transfers() else self._clock() - self._last
+        return 0.0 if self._busy or any(hold() for hold in self.holds) else self._clock() - self._last
 
     def end(self) -> None:
         """End the current idle period."""

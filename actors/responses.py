@@ -84,7 +84,15 @@ class Responder:
         self._count_success(seconds, quorum_seconds)
         if host is not None:
             host._count_success(seconds, quorum_seconds)
-        return Answer(execution.results, str(mark), self._actor, self._region, self._primary, execution.wrote)
+        return Answer(
+            execution.results,
+            str(mark),
+            self._actor,
+            self._region,
+            self._primary,
+            execution.wrote,
+            execution.cursor,
+        )
 
     def count_reads(self, counts: ReadCounts) -> None:
         """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
@@ -101,6 +109,17 @@ class Responder:
                 tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
                 tally.rows_read += reads.rows_read
                 tally.returned += reads.returned
+
+    def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+        """Add the work that a cursor's statement did beyond its first response."""
+        tally = self._tally_by_sql.get(sql) or self._tally(sql)
+        tally.ms += duration_ms
+        tally.slowest_ms = max(tally.slowest_ms, duration_ms)
+        tally.returned += returned
+        tally.rows_read += rows_read
+        self.work.rows_read += rows_read
+        if self._host is not None:
+            self._host.work.rows_read += rows_read
 
     def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
         work = self.work

@@ -137,6 +137,27 @@ MISSED_SECONDS = 2 * LEASE_SECONDS
 REMEMBERED_TEXTS = 4096
 REMEMBERED_TEXT_CHARACTERS = 10_000
 
+# Cursors
+CURSOR_BATCH_BYTES = 4 << 20
+"""Approximate size of the batches in which cursors and `stream` read a result. A smaller result needs no cursor."""
+CURSORS = 256
+"""Maximum number of open cursors at one primary or replica. More raise `LimitExceeded`."""
+CURSOR_BYTES = 32 << 30
+"""Maximum size of the unread rows in the cursors of one primary or replica. They also get at most half of the disk's
+free space."""
+CURSOR_FREE_BYTES = 256 << 20
+"""Free disk space that cursors never use."""
+CURSOR_LEASE_SECONDS = 60.0
+"""Time after which a cursor expires if its client has died or lost its connection."""
+CURSOR_IDLE_SECONDS = 3600.0
+"""Time after which a cursor expires if the program reads no row from it."""
+CURSOR_RETRY_SECONDS = 5.0
+"""Time for which a client tries to reach the actor that holds its cursor. It then raises `CursorLost`."""
+MANY_CHUNK_BYTES = 4 << 20
+"""Approximate size of the chunks in which `executemany` sends its parameters."""
+MANY_CHUNK_SECONDS = 0.25
+"""Time after which `executemany` sends the parameters that a slow iterator has produced."""
+
 # Import and export
 TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""

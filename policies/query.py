@@ -54,11 +54,19 @@ class Dialect(enum.StrEnum):
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True):
-    """SQL text and its positional parameters. For MANY, `rows` has the parameters of each run."""
+    """SQL text and its positional parameters.
+
+    Attributes:
+        rows: For MANY, the parameters of each run.
+        batch_bytes: For RUN, the size after which the rest of a read's rows go to a cursor. 0 asks for all rows.
+        raw_text: Return each TEXT value with one character for each of its bytes, which need not be valid UTF-8.
+    """
 
     sql: str
     params: tuple[Value, ...] = ()
     rows: tuple[tuple[Value, ...], ...] = ()
+    batch_bytes: int = 0
+    raw_text: bool = False
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -135,6 +143,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     Attributes:
         bookmark: The newest log entry that the query may have seen.
         wrote: At least one statement was not read-only.
+        cursor: The id of the cursor at `served_by` that holds the later rows, or "" if the results are complete.
     """
 
     results: list[Rows]
@@ -143,6 +152,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     region: str
     primary: bool
     wrote: bool
+    cursor: str = ""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):

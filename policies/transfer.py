@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from raylite.policies.cursor import CursorBatch, CursorRequest
 from raylite.policies.query import Rows
 
 UNNAMED: Final = "the SQL file"
@@ -126,5 +127,14 @@ class Imported(_Message, frozen=True):
     results: list[Rows] = []
 
 
-TransferRequest = OpenExport | ReadExport | OpenImport | WriteImport | RunImport | WatchImport | CloseTransfer
-TransferReply = Opened | Part | Watched | Imported
+TransferRequest = (
+    OpenExport
+    | ReadExport
+    | OpenImport
+    | WriteImport
+    | RunImport
+    | WatchImport
+    | CloseTransfer
+    | CursorRequest
+)
+TransferReply = Opened | Part | Watched | Imported | CursorBatch

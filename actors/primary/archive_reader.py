@@ -12,9 +12,11 @@ from raylite.actors import threads
 from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import Access, Worker
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.past import Past, copied, execute, verify
+from raylite.actors.cold.past import Past, copied, verify
 from raylite.actors.machine import boottime, wall
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.past_read import read_past
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import scratch_folder
 from raylite.actors.storage.files import RealFiles
@@ -59,14 +61,16 @@ class ArchiveReader:
         oldest, newest = found.oldest, found.newest
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
-    async def read(self, query: Query, goal: Bookmark) -> Execution:
+    async def read(self, query: Query, goal: Bookmark, cursor: Cursor | None = None) -> Execution:
         """Run a query on the database as it was at `goal`.
 
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
         deadline = boottime() + query.seconds
         path = await self.file(goal)
-        ran = await self._queries.work(lambda: execute(path, query, deadline - boottime(), self._config))
+        ran = await self._queries.work(
+            lambda: read_past(path, query, deadline - boottime(), self._config, cursor)
+        )
         if ran.forward:
             raise NotAllowed(
                 "writing to a past state of the database",

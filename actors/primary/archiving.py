@@ -25,6 +25,7 @@ from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.archive_maintenance import Maintenance
 from raylite.actors.primary.archive_reader import ArchiveReader, scratch
 from raylite.actors.primary.confirmed_log import ConfirmedLog
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import full_as_error
@@ -212,9 +213,9 @@ class Archiving:
         """See `ArchiveReader.span`."""
         return await self._reader.span(self._source.newest())
 
-    async def read(self, query: Query, goal: Bookmark) -> Execution:
+    async def read(self, query: Query, goal: Bookmark, cursor: Cursor | None = None) -> Execution:
         """See `ArchiveReader.read`."""
-        return await self._reader.read(query, goal)
+        return await self._reader.read(query, goal, cursor)
 
     async def file(self, goal: Bookmark) -> Path:
         """See `ArchiveReader.file`."""

@@ -21,6 +21,7 @@ from raylite.actors.primary.transactions import Transactions
 from raylite.actors.primary.write_request import FileJob, WriteRequest
 from raylite.actors.primary.writer import Writer
 from raylite.actors.service import Service
+from raylite.actors.sqlite.cursors import Cursors
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.job import wait_until
 from raylite.actors.sqlite.read_pool import Counters, ReadPool
@@ -54,6 +55,7 @@ class Dispatcher:
         hand_over: HandOver,
         idleness: IdleTimer,
         archiving: Archiving | None,
+        cursors: Cursors,
         damaged: Callable[[Exception], None],
     ) -> None:
         core, config = relay.core, service.settings.config
@@ -63,7 +65,7 @@ class Dispatcher:
         self._service, self._served, self._relay, self._file = service, service.served, relay, file
         self._hand_over, self._idleness, self._archiving = hand_over, idleness, archiving
         self._on_damage, self._max_seconds = damaged, config.max_query_seconds
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._cursors = asyncio.get_running_loop(), cursors
         self._queries: dict[Request, Later[Answer | Failure]] = {}
         self._jobs: dict[Request, asyncio.Future[tuple[Ran, Bookmark]]] = {}
         self._is_stuck = False
@@ -97,6 +99,7 @@ class Dispatcher:
             read = Request(query, arrived, seconds)
             self._queries[read] = response
             if (found := self.reads.read_inline(query, seconds - waited)) is None:
+                read.cursor = self._cursors.prepare(query)
                 self.reads.submit(read)
             else:
                 read.apply(Transition.START)
@@ -110,6 +113,9 @@ class Dispatcher:
         except TransactionLost as error:
             self.fail(write, error)
         else:
+            write.cursor = self._cursors.prepare(query)
+            if write.cursor is not None and write.transaction is not None:
+                write.cursor.on_fetch = partial(self.transactions.keep_alive, write.transaction)
             self.writer.submit(write)
         return response
 
@@ -149,8 +155,8 @@ class Dispatcher:
         """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
 
         Returns:
-            Whether all ended within `seconds`. If so, the primary admits queries again only after `SETTLED_SECONDS`,
-            in case it has not been stopped by then. Otherwise it admits them again at once.
+            Whether all ended within `seconds`, and no cursor is open. If so, the primary admits queries again only
+            after `SETTLED_SECONDS`, in case it has not been stopped by then. Otherwise it admits them again at once.
         """
         self._drains += 1
         try:
@@ -160,6 +166,8 @@ class Dispatcher:
             return False
         finally:
             self._drains -= 1
+        if self._cursors.any_open():  # a cursor can stay open for hours, so clients must not wait for it
+            return False
         self._drained_until = boottime() + limits.SETTLED_SECONDS
         return True
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,8 @@ from raylite.actors.core.idempotency import encode_notes
 from raylite.actors.machine import boottime
 from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, is_settled
 from raylite.actors.primary.wal_reader import WalReader
+from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.load import LoadingEngine
 from raylite.actors.sqlite.load_state import Load
@@ -97,7 +100,9 @@ class PrimaryFile:
             raise
         self._wal = WalReader(Path(f"{path}-wal"))
 
-    def run(self, query: Query, seconds: float, refusal: Error | None = None) -> Ran:
+    def run(
+        self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
+    ) -> Ran:
         """Runs a query, or of it only what reads if there is a refusal; what it committed is handed on by then.
 
         One that was run before, as its key tells, has the outcome that it had then; where nobody can tell it is not
@@ -107,10 +112,10 @@ class PrimaryFile:
         if known is not None:
             return known
         self._asked = (query,)
-        if self.memory is None:
-            execution = self.engine.execute(query, seconds, refusal)
+        if cursor is None:
+            execution = self._execute(query, seconds, refusal, None)
         else:
-            execution = execute_metered(self.engine, self.memory, query, seconds, refusal)
+            execution = cursor.fill(partial(self._execute, query, seconds, refusal))
         if query.repeated and is_settled(execution) and self._writer.tail == before:
             # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
             self._hand_on([self._writer.empty(self._notes([execution]))])
@@ -232,6 +237,13 @@ class PrimaryFile:
         pages, self._pages = self._pages, -1
         if pages >= 0:
             os.close(pages)
+
+    def _execute(
+        self, query: Query, seconds: float, refusal: Error | None, sink: BatchSink | None
+    ) -> Execution:
+        if self.memory is None:
+            return self.engine.execute(query, seconds, refusal, sink=sink)
+        return execute_metered(self.engine, self.memory, query, seconds, refusal, sink=sink)
 
     def _metered(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext() if self.memory is None else self.engine.metered(self.memory)

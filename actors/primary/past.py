@@ -15,6 +15,7 @@ from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.imports import take
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.replacement import Replacement
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.generation import Generation
@@ -54,11 +55,11 @@ class PrimaryPast:
             raise DatabaseNotFound(self._database, self._database_id)
         return self
 
-    async def read(self, query: Query) -> tuple[Execution, Bookmark]:
+    async def read(self, query: Query, cursor: Cursor | None = None) -> tuple[Execution, Bookmark]:
         """What the query finds in the database as it was; see `Archiving.read`."""
         with self._opening.admitted(query.database, query.at):
             goal = Bookmark.parse(query.at)
-            return await self._required().read(query, goal), goal
+            return await self._required().read(query, goal, cursor), goal
 
     async def moment(self, time_us: int) -> str:
         """See `Archiving.moment`."""

@@ -33,6 +33,7 @@ from raylite.actors.primary.writer import Writer
 from raylite.actors.registry_client import Registrar
 from raylite.actors.service import Hosting, Surroundings
 from raylite.actors.shutdown import Shutdown
+from raylite.actors.sqlite.cursors import Cursors
 from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
@@ -41,6 +42,7 @@ from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.cursor import CursorRequest
 from raylite.policies.errors import (
     Error,
     NoQuorum,
@@ -72,6 +74,7 @@ class Primary(ControlMethods):
         self._dispatcher: Dispatcher | None = None
         self._accepts_queries = False
         self._transfers: PrimaryTransfers | None = None
+        self._cursors: Cursors | None = None
         self._duties: Duties | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
@@ -115,6 +118,11 @@ class Primary(ControlMethods):
                 return None
             case m.Read(database=self.config.database_id):
                 return self._locate(payload.after)
+            case _ if isinstance(payload, CursorRequest):
+                if self._cursors is None:
+                    raise NotPrimary(self.config.database, self._epoch())
+                self.idleness.end()
+                return self._cursors.handle(payload)
             case _ if isinstance(payload, TransferRequest) and self._transfers is not None:
                 self.idleness.end()
                 return self._transfers.answer(payload, connection)
@@ -146,7 +154,12 @@ class Primary(ControlMethods):
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
-        return (*self.idleness.queries.values(), *(self._dispatcher.in_flight if self._dispatcher else ()))
+        in_flight = self._dispatcher.in_flight if self._dispatcher else ()
+        return (
+            *self.idleness.queries.values(),
+            *in_flight,
+            *(self._cursors.running if self._cursors else ()),
+        )
 
     async def cancel(self, number: int) -> None:
         """See `Service.cancel`. A transaction that waits for its caller has a number, too."""
@@ -183,7 +196,9 @@ class Primary(ControlMethods):
             if query.at:
                 if self.relay is not None:
                     self.relay.renew()
-                execution, goal = await self.past.read(query)
+                execution, goal = await self.past.read(
+                    query, self._cursors.prepare(query) if self._cursors else None
+                )
                 return self.served.answer(query, execution, goal, began)
         if self._opening.problem is not None:
             return self.served.fail(self._opening.problem)
@@ -210,7 +225,10 @@ class Primary(ControlMethods):
             return
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
-        self.idleness.has_transfers = self._transfers.any_open
+        self._cursors = Cursors(
+            config.database, spool.folder, self.settings.config, self.served, self._opening.damaged
+        )
+        self.idleness.holds += self._transfers.any_open, self._cursors.any_open
         lease_seconds, hosted = self.settings.config.lease_seconds, self.hosting is not None
         core = create_core(config, self._directory, lease_seconds, hosted=hosted)
         self.relay = Relay(self, self, core)
@@ -233,6 +251,7 @@ class Primary(ControlMethods):
 
     async def _open(self, place: Bookmark) -> None:
         assert self._directory is not None, "the directory is claimed first"
+        assert self._cursors is not None, "the cursors are created with the directory"
         assert self.relay is not None, "the relay asks for the replay"
         assert self._writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.relay.read, confirmed=True)
@@ -263,6 +282,7 @@ class Primary(ControlMethods):
             self._hand_over,
             self.idleness,
             self.archiving,
+            self._cursors,
             damaged,
         )
         self._accepts_queries = True
@@ -390,6 +410,8 @@ class Primary(ControlMethods):
             self.relay.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
+        if self._cursors is not None:
+            self._cursors.stop()
         if self.archiving is not None:
             self.archiving.fence()
         super().fence()
@@ -408,6 +430,8 @@ class Primary(ControlMethods):
             await self._transfers.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
+        if self._cursors is not None:
+            await self._cursors.close()
         file, self._file = self._file, None
         if file is not None:
             await self._workers.run(file.close)

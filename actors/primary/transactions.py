@@ -79,6 +79,13 @@ class Transactions:
         if transaction.timer is None:
             self._set_timer(transaction)
 
+    def keep_alive(self, transaction: Transaction) -> None:
+        """Restart the idle timeout, because the client is reading a cursor of the transaction."""
+        if transaction.state is TransactionState.IDLE:
+            transaction.idle_until = min(
+                transaction.ends_at, boottime() + self._config.transaction_idle_seconds
+            )
+
     def lost(self, query: Query) -> TransactionLost:
         """Return the error for a query whose transaction is not open."""
         name = query.transaction.hex()

@@ -304,7 +304,7 @@ class Writer:
                 return request.job(file, deadline - boottime(), refusal)
             if query.mode is Mode.SETTLE:
                 return file.settle(query)
-            ran = file.run(query, deadline - boottime(), refusal)
+            ran = file.run(query, deadline - boottime(), refusal, request.cursor)
             if not (inline or self._is_hosted) and ran.execution.error is None:
                 file.engine.learn_plan(query)
             return ran

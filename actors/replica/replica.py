@@ -13,7 +13,7 @@ import msgspec
 
 from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
-from raylite.actors.cold.past import Past, execute
+from raylite.actors.cold.past import Past
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.idle_timer import IdleTimer
@@ -23,7 +23,9 @@ from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.service import Hosting, Service, Surroundings
 from raylite.actors.shutdown import Shutdown
+from raylite.actors.sqlite.cursors import Cursor, Cursors
 from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.past_read import read_past
 from raylite.actors.sqlite.read_pool import Found
 from raylite.actors.sqlite.request import Request
 from raylite.actors.sqlite.workers import Workers
@@ -34,6 +36,7 @@ from raylite.actors.stream.connection import Connection
 from raylite.actors.transfers import Exports, Taken
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.cursor import CursorRequest
 from raylite.policies.errors import (
     BookmarkError,
     Corrupt,
@@ -66,6 +69,7 @@ class Replica(Service):
         self._shown = Shown(origin(config.database_id))
         self._following: Following | None = None
         self._exports: Exports | None = None
+        self._cursors: Cursors | None = None
         self._past: ReplicaPast | None = None
         self.idleness = IdleTimer()
         self._decided, self._shutdown = asyncio.Event(), Shutdown()
@@ -86,7 +90,10 @@ class Replica(Service):
         if self.settings.cold:
             self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
-        self.idleness.has_transfers = self._exports.any_open
+        self._cursors = Cursors(
+            config.database, self._copy.spool, self.settings.config, self.served, self._damaged
+        )
+        self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
             self._following = Following(self, config.database, log, self._copy, self._shown)
         self._decided.set()
@@ -113,6 +120,8 @@ class Replica(Service):
         self.idleness.end()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             return self._read(payload) or self._query(payload)
+        if isinstance(payload, CursorRequest) and self._cursors is not None:
+            return self._cursors.handle(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
             return self._exports.answer(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
@@ -147,7 +156,7 @@ class Replica(Service):
 
     async def _respond(self, request: Request, found: Found | None) -> Payload | None:
         """Run a read in the pool unless it has run inline. Forward a query that this copy cannot serve."""
-        query = request.query
+        query, request.cursor = request.query, self._cursor(request.query)
         try:
             with self.idleness.ended(query):
                 execution, mark = found or await self._reads.run(self._copy.reads, request)
@@ -166,7 +175,7 @@ class Replica(Service):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._past is not None and not query.primary:
-                found = await self._past.read(query, deadline)
+                found = await self._past.read(query, deadline, self._cursor(query))
                 if found is not None:
                     return self.served.answer(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._has_reached(query.bookmark):
@@ -185,6 +194,15 @@ class Replica(Service):
             self._copy.forget()
             self.around.crash(error)
         return answer
+
+    def _cursor(self, query: Query) -> Cursor | None:
+        return self._cursors.prepare(query) if self._cursors else None
+
+    def _damaged(self, error: Corrupt) -> None:
+        """Restart with an empty copy. The statement that found the damage has sent rows, so it cannot be forwarded."""
+        if not self.is_fenced:
+            self._copy.forget()
+            self.crash_soon(error)
 
     async def _snapshot(self, request: OpenExport) -> Taken:
         """What this copy shows; the bookmark is exactly the snapshot's."""
@@ -242,6 +260,8 @@ class Replica(Service):
         """See `Service.fence`. The replica serves no more reads and applies no more entries."""
         self._copy.closing = True
         self._copy.stop_reads()
+        if self._cursors is not None:
+            self._cursors.stop()
         self._decided.set()
         if self._following is not None:
             self._following.close()
@@ -256,6 +276,8 @@ class Replica(Service):
         await super().stop()
         if self._exports is not None:
             await self._exports.stop()
+        if self._cursors is not None:
+            await self._cursors.close()
         await self._copy.close()
 
     async def check(self) -> CopyCheck:
@@ -269,7 +291,7 @@ class Replica(Service):
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
-        return self.idleness.queries.values()
+        return (*self.idleness.queries.values(), *(self._cursors.running if self._cursors else ()))
 
     async def status(self) -> ActorStatus:
         """How this replica is."""
@@ -307,7 +329,9 @@ class ReplicaPast:
         self._past = Past(directory, RealFiles(), wall)
         self._building, self._builds = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
-    async def read(self, query: Query, deadline: float) -> tuple[Execution, Bookmark] | None:
+    async def read(
+        self, query: Query, deadline: float, cursor: Cursor | None = None
+    ) -> tuple[Execution, Bookmark] | None:
         """What the query finds at `query.at`; None if this node cannot tell, or the query is not read-only."""
         goal, building = Bookmark.parse(query.at), self._builds.get(query.at)
         if building is None:
@@ -322,7 +346,7 @@ class ReplicaPast:
             return None
         try:
             ran = await asyncio.to_thread(
-                lambda: execute(path, query, deadline - boottime(), self._settings.config)
+                lambda: read_past(path, query, deadline - boottime(), self._settings.config, cursor)
             )
         except Unreachable:  # others needed its room
             return None

@@ -25,6 +25,7 @@ class Deadline:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
         error: Why the query was stopped, if it was.
         check_import: Set during an import. It is polled, and raises to abort the import.
+        check_cursor: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
         pause: Set in a host. The progress handler calls it, and it blocks while the query must wait for its turn.
     """
 
@@ -35,6 +36,7 @@ class Deadline:
         self.ends_at = math.inf
         self.error: Error | None = None
         self.check_import: Callable[[], None] | None = None
+        self.check_cursor: Callable[[], None] | None = None
         self.pause: Callable[[], None] | None = None
 
     @property
@@ -50,7 +52,11 @@ class Deadline:
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.check_import = math.inf, None
+        self.ends_at, self.check_import, self.check_cursor = math.inf, None, None
+
+    def extend(self, seconds: float) -> None:
+        """Let the query run until `seconds` after its start."""
+        self.ends_at = max(self.ends_at, self._started_at + seconds)
 
     def check(self, now: float) -> None:
         """Raise if the query must not start another statement."""
@@ -68,9 +74,9 @@ class Deadline:
         if self._number in cancelled_queries:
             self.error = Cancelled("the query")
             return True
-        if self.check_import is not None:
+        if (check := self.check_import or self.check_cursor) is not None:
             try:
-                self.check_import()
+                check()
             except Error as error:
                 self.error = error
                 return True

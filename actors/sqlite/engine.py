@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import apsw
 
 from raylite.actors.sqlite.authorizer import changes_rows, keeps_compiled
+from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.connection import (
     enforce_foreign_keys,
     enforces_foreign_keys,
@@ -27,6 +29,15 @@ from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, RELEASE, ROLLBACK_TO, SAVEPOINT
 from raylite.actors.sqlite.pragmas import is_on
 from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
+from raylite.actors.sqlite.undecoded_text import (
+    Decode,
+    as_raw_text,
+    bytewise,
+    can_wrap,
+    replacing,
+    unwrapped,
+    wrapped,
+)
 from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
@@ -65,7 +76,12 @@ class Engine(EngineBase):
     _row_id = 0
 
     def execute(
-        self, query: Query, seconds: float, refusal: Error | None = None, patience: float = math.inf
+        self,
+        query: Query,
+        seconds: float,
+        refusal: Error | None = None,
+        patience: float = math.inf,
+        sink: BatchSink | None = None,
     ) -> Execution:
         """Run a query. Its commits have been delivered when this returns.
 
@@ -74,6 +90,7 @@ class Engine(EngineBase):
             seconds: Its timeout.
             refusal: The error to return if the query would write. Reads still run.
             patience: See `Tracer.start`.
+            sink: See `Batcher`.
         """
         if self._commits.lost:
             return Execution([], False, self._lost_commit_error())
@@ -88,7 +105,7 @@ class Engine(EngineBase):
                 apsw.SQLITE_READONLY,
                 -1,
             )
-        trace.on_loop = self.on_loop
+        trace.on_loop, self._batcher.sink = self.on_loop, sink
         trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
         self._commits.holds = query.mode is not Mode.SCRIPT
         try:
@@ -102,6 +119,7 @@ class Engine(EngineBase):
                 raise
             problem = self._failed(caught)
         trace.end()
+        self._batcher.sink = None
         if trace.forward and query.only_reads and self._beside:
             trace.forward, problem = False, refusal
         if trace.wrote and not self.is_open and not (problem and query.transaction):
@@ -256,8 +274,51 @@ class Engine(EngineBase):
             self._trace.row = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
-            if not self._trace.repeat(self._plain, statement):
-                self._run_one(statement)
+            if statement.batch_bytes and query.mode is Mode.RUN:
+                self._trace.split = partial(self._batcher.first_batch, statement)
+            try:
+                if statement.raw_text:
+                    self._run_raw_text(statement)
+                elif not self._trace.repeat(self._plain, statement):
+                    self._run_one(statement)
+            except UnicodeDecodeError:
+                failed = self._trace.current
+                if query.dialect is not Dialect.D1 or failed is None or not can_wrap(statement.sql):
+                    raise
+                self._trace.result_limits.discard(failed.rows)
+                self._trace.drop()
+                self._run_undecoded(statement, replacing)
+
+    def _run_raw_text(self, statement: Statement) -> None:
+        if can_wrap(statement.sql):
+            self._run_undecoded(statement, bytewise)
+            return
+        self._trace.split = None
+        self._run_one(statement)
+        run = self._trace.done[-1]
+        run.rows = [*map(as_raw_text, run.rows)]
+
+    def _run_undecoded(self, statement: Statement, decode: Decode) -> None:
+        """Compile a SELECT for its checks and its columns, and then run a wrapped query in its place."""
+        trace = self._trace
+
+        def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
+            return trace.begin(cursor, sql, bindings) and not cursor.has_vdbe
+
+        if self._reader:
+            self._internal.read_schema()
+        trace.text(statement.sql)
+        probe = self._connection.cursor()
+        probe.set_exec_trace(compile_only)
+        try:
+            probe.execute(statement.sql, statement.params, can_cache=False)
+        except apsw.ExecTraceAbort:
+            if trace.current is None:  # the query is forwarded or put aside
+                raise
+        if trace.current is not None:
+            sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
+            trace.take(unwrapped(self._plain.execute(sql, statement.params, can_cache=False), decode))
+        trace.finish()
 
     def _run_many(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""

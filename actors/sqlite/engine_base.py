@@ -12,6 +12,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer
+from raylite.actors.sqlite.batching import Batcher
 from raylite.actors.sqlite.commits import Commits, OnCommit
 from raylite.actors.sqlite.connection import (
     HOSTED_STATEMENTS_KEPT,
@@ -89,6 +90,7 @@ class EngineBase:
             self._cursor = self._new_cursor()
             self._plain = self._connection.cursor()  # has no execution trace; for cached statements
             self._set_up()
+            self._batcher = Batcher(path, self._connection, self._authorizer, self._trace, self._size)
             self._d1_limits = D1Limits(self._connection, self._authorizer, self._internal)
             self._d1_metadata = D1Metadata(self._connection, self._internal)
         except (apsw.Error, MemoryError) as error:

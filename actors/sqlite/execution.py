@@ -17,6 +17,7 @@ class Execution(msgspec.Struct, frozen=True):
         error: The error that ended the query.
         forward: Whether this reader cannot run the query, so that the writer must run all of it.
         aside: The SQL of a read that outlasted its patience. The query must be run again on another connection.
+        cursor: The id of the cursor that holds the later rows, if `results` has only the first batch.
     """
 
     results: list[Rows]
@@ -24,6 +25,7 @@ class Execution(msgspec.Struct, frozen=True):
     error: Error | None = None
     forward: bool = False
     aside: str = ""
+    cursor: str = ""
 
 
 class Apart(Exception):

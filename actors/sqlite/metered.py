@@ -6,6 +6,7 @@ import math
 from typing import Final
 
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import is_out_of_memory
 from raylite.actors.sqlite.execution import Execution
@@ -23,18 +24,21 @@ def execute_metered(
     seconds: float,
     refusal: Error | None = None,
     patience: float = math.inf,
+    sink: BatchSink | None = None,
 ) -> Execution:
-    """Run a query as `Engine.execute` does. A query that began a commit never runs again."""
+    """Run a query as `Engine.execute` does. A query that began a commit or opened a cursor never runs again."""
     ends_at, attempts = boottime() + seconds, 0
     while True:
         commits, attempts = engine.commits.begun, attempts + 1
         with engine.metered(memory) as meter:
-            execution = engine.execute(query, ends_at - boottime(), refusal, patience)
+            execution = engine.execute(query, ends_at - boottime(), refusal, patience, sink)
         if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
             return execution
         if query.step > 0 and not engine.is_open:  # SQLite has rolled back the transaction
             if memory.is_held_by_others(meter):
                 return Execution([], False, TransactionLost(query.database, _NEIGHBOUR_TOOK_MEMORY))
+            return execution
+        if sink is not None and sink.has_started:
             return execution
         if attempts == ATTEMPTS or not memory.should_retry(meter, ends_at - boottime()):
             return execution

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import os
 from collections.abc import Callable
@@ -10,6 +11,8 @@ from functools import partial
 from typing import Protocol
 
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.isolated import IsolatedReader
@@ -73,7 +76,12 @@ class _Connection:
         self.engine: Engine | None = None
 
     def execute(
-        self, query: Query, seconds: float, counters: Counters, budget: float = math.inf
+        self,
+        query: Query,
+        seconds: float,
+        counters: Counters,
+        budget: float = math.inf,
+        sink: BatchSink | None = None,
     ) -> Execution:
         if self.engine is None:
             try:
@@ -82,8 +90,8 @@ class _Connection:
                 return Execution([], False, error)
         self.engine.set_counters(counters)
         if self._memory is None:
-            return self.engine.execute(query, seconds, patience=budget)
-        return execute_metered(self.engine, self._memory, query, seconds, patience=budget)
+            return self.engine.execute(query, seconds, None, budget, sink)
+        return execute_metered(self.engine, self._memory, query, seconds, None, budget, sink)
 
     def interrupt(self) -> None:
         if self.engine is not None:
@@ -103,7 +111,8 @@ class ReadPool:
 
     - The general lane runs a read until its timeout.
     - The express lane takes new reads while the general lane is busy or paused, so slow reads cannot block fast ones.
-      A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, in the general lane.
+      A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, in the general lane. So does a
+      read that needs a cursor.
     - The isolated lane runs the queries of read-only tokens in child processes, which can be killed.
 
     In a host, the general and isolated lanes also need one of the host's slots, and no read runs on the event loop.
@@ -268,7 +277,38 @@ class ReadPool:
 
     def _start_general(self, request: Request) -> None:
         connection = self._general.pop()
-        self._run(request, connection, connection.execute, partial(self._release_general, connection))
+        execute = (
+            connection.execute
+            if request.cursor is None
+            else self._filling(request, request.cursor, connection)
+        )
+        self._run(request, connection, execute, partial(self._release_general, connection))
+
+    def _filling(
+        self, request: Request, cursor: Cursor, connection: _Connection
+    ) -> Callable[[Query, float, Counters], Execution]:
+        """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
+        loop = asyncio.get_running_loop()
+
+        def respond(first: Execution) -> None:
+            position = self._source.position(request.deadline)
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._respond_early, request, first, position)
+
+        def execute(query: Query, seconds: float, counters: Counters) -> Execution:
+            cursor.respond = respond
+            try:
+                return cursor.fill(partial(connection.execute, query, seconds, counters, math.inf))
+            finally:
+                cursor.respond = None
+
+        return execute
+
+    def _respond_early(self, request: Request, first: Execution, position: Bookmark) -> None:
+        if self._is_closed:
+            self._sink.fail(request, self._closed())
+        elif not request.is_final:
+            self._sink.read_finished(request, first, position)
 
     def _release_general(self, connection: _Connection) -> None:
         self._general.append(connection)
@@ -310,7 +350,10 @@ class ReadPool:
         def done(job: Job[Found]) -> None:
             del self._running[reader]
             release()
-            if not request.is_final:
+            if request.cursor is not None and request.cursor.has_responded:
+                with contextlib.suppress(Error):  # the cursor reports the outcome, but a bug must surface
+                    job.result()
+            elif not request.is_final:
                 self._finish(request, job)
             self._schedule()
 

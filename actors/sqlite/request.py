@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
 from raylite.actors.machine import boottime
+from raylite.actors.sqlite.cursors import Cursor
 from raylite.policies import limits
 from raylite.policies.query import Query
 
@@ -55,13 +56,15 @@ class Request:
     Attributes:
         arrived: When the query reached this actor, on the clock of `boottime`.
         deadline: When the query times out.
+        cursor: Takes the rows after the first batch, if the query asks for batches.
     """
 
-    __slots__ = ("arrived", "deadline", "query", "state")
+    __slots__ = ("arrived", "cursor", "deadline", "query", "state")
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
         self.query, self.arrived, self.deadline = query, arrived, arrived + seconds
         self.state = RequestState.QUEUED
+        self.cursor: Cursor | None = None
 
     def apply(self, transition: Transition) -> None:
         """Change the state. Raises `KeyError` for a transition that the current state does not allow."""

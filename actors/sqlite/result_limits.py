@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import apsw
@@ -13,7 +14,12 @@ from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded
 
-_ADVICE: Final = "Return fewer rows or columns in each query, for example with LIMIT."
+_ADVICE: Final = (
+    "Return fewer rows or columns in each query, for example with LIMIT. "
+    "In Python, `stream()` and DB-API cursors read a SELECT of any size."
+)
+_LEAST_ROW_BYTES: Final = 128
+"""The size that limits a batch of short rows. Python needs about this much memory for any row."""
 _STATEMENT_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
 _LONG_NAMES_CHARACTERS: Final = 4096
@@ -45,6 +51,17 @@ class ResultLimits:
             self.restore_value_limit()
         self.rows = self.bytes = self._name_bytes_per_row = 0
         self._max_bytes, self._is_d1 = self._config.result_bytes, False
+
+    def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
+        """Return the rows and bytes at which a batch is full. The batch's last row must still fit in a result."""
+        rows = max(1, batch_bytes // _LEAST_ROW_BYTES)
+        return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
+
+    def discard(self, rows: Iterable[Row]) -> None:
+        """Undo `add_row`, for a statement that runs again."""
+        for row in rows:
+            self.rows -= 1
+            self.bytes -= row_bytes(row) + self._name_bytes_per_row
 
     def apply_d1_limits(self) -> None:
         """Apply the HTTP API's limits to the current query."""

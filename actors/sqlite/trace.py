@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, cast
 
@@ -74,6 +74,8 @@ class Tracer:
         last_row_id: The rowid of the last insert by any session.
         writer_changes: The value of `changes()` on a reader.
         on_loop: Whether the next query blocks an event loop.
+        split: Selects the rows of a read that its result keeps. A write is never split, because the outcome that is
+            stored for its retries must be complete.
         consumed: The length of the SQL text that belongs to statements that have started.
         began: The offset of the last statement that started.
         loaded, scanned: The statements run and the rows scanned by an import.
@@ -114,6 +116,7 @@ class Tracer:
         self.consumed = self.row = 0
         connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, self._profile)
         self._steps, self.on_loop = 0, False
+        self.split: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start(
         self,
@@ -141,7 +144,7 @@ class Tracer:
         elif self.recalls is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
         self.recalls = recalls
-        self._d1_metadata = self._lifted = None
+        self._d1_metadata = self._lifted = self.split = None
         self.result_limits.start()
         authorizer = self._authorizer
         authorizer.vacuum = authorizer.settings = authorizer.schema = authorizer.effects = (
@@ -188,7 +191,7 @@ class Tracer:
     def end(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._text, self._patient_until = "", math.inf
+        self._text, self._patient_until, self.split = "", math.inf, None
 
     def text(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
@@ -259,9 +262,11 @@ class Tracer:
         self.result_limits.add_columns(compiled)
         return True
 
-    def take(self, cursor: Cursor) -> None:
+    def take(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
         rows, add_row = iter(cursor), self.result_limits.add_row
+        if self.split is not None and self._current is not None and self._current.compiled.readonly:
+            rows = self.split(rows, self._current)
         try:
             for row in rows:
                 if self._loading and not self._keeps_results:
@@ -405,6 +410,16 @@ class Tracer:
     def drop(self) -> None:
         """Discard the current statement, which failed."""
         self._current = None
+
+    @property
+    def current(self) -> StatementRun | None:
+        """The statement that has started and is not known to have finished."""
+        return self._current
+
+    @property
+    def is_impatient(self) -> bool:
+        """Whether the query may be put `aside`."""
+        return self._patient_until < math.inf
 
     @property
     def running(self) -> bool:

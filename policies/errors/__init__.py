@@ -32,6 +32,7 @@ from raylite.policies.errors.outcome import (
     StorageFailed,
 )
 from raylite.policies.errors.unavailable import (
+    CursorLost,
     Interrupted,
     KeyForgotten,
     NoQuorum,
@@ -49,6 +50,7 @@ __all__ = [
     "Cancelled",
     "ConstraintError",
     "Corrupt",
+    "CursorLost",
     "DatabaseExists",
     "DatabaseNotFound",
     "Error",

@@ -159,6 +159,25 @@ class TransactionLost(Unavailable):
         return f"the transaction on database {self.database!r} was rolled back: {self.reason}"
 
 
+class CursorLost(Unavailable):
+    """The rest of a large result can no longer be read, because of a failover, a restart or an expired cursor.
+
+    Attributes:
+        database: The database's name.
+        reason: Why the cursor was lost.
+    """
+
+    outcome = "The rows that were read so far are only a part of the result."
+    advice = "Run the query again."
+
+    def __init__(self, database: str, reason: str) -> None:
+        super().__init__(database, reason)
+        self.database, self.reason = database, reason
+
+    def _describe(self) -> str:
+        return f"a cursor on database {self.database!r} was lost: {self.reason}"
+
+
 class StorageFull(Unavailable):
     """A disk that the operation needs is full.
 

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import overload
 
@@ -12,6 +13,7 @@ from raylite.policies.query import Mode, Value
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.conversion import type_name
+from raylite.router.client.cursors import AsyncRowStream, in_batches
 from raylite.router.client.parameters import (
     Bindable,
     Parameters,
@@ -19,6 +21,7 @@ from raylite.router.client.parameters import (
     checked,
     counted,
     listed,
+    seconds_of,
     values,
     with_rows,
 )
@@ -84,6 +87,16 @@ class AsyncStatement:
     async def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. See `Statement.raw`."""
         return as_lists((await self.ask(timeout)).answer.results[0], column_names=column_names)
+
+    async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
+        """Run the statement and return its rows in batches. See `Statement.stream`."""
+        seconds = seconds_of(timeout, self._asker.config.query_seconds, self._asker.config)
+        asked = await self.batched().ask(timeout)
+        return AsyncRowStream(self._asker.router, asked, seconds, asyncio.get_running_loop())
+
+    def batched(self) -> AsyncStatement:
+        """Internal: return a copy of the statement whose response holds only the first batch of rows."""
+        return AsyncStatement(self._asker, in_batches(self._text))
 
     def text_for(self, database_id: str) -> Text:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""

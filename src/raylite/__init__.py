@@ -9,6 +9,7 @@ from raylite.errors import (
     Cancelled,
     ConstraintError,
     Corrupt,
+    CursorLost,
     DatabaseExists,
     DatabaseNotFound,
     Error,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
         set_routing_policy,
         shutdown,
     )
+    from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
     from raylite.router.client.records import Record
     from raylite.router.client.results import Meta, Result, Timings
@@ -78,6 +80,7 @@ _LAZY: Final = {
         "set_routing_policy",
         "shutdown",
     ),
+    "router.client.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
     "router.client.records": ("Record",),
     "router.client.results": ("Meta", "Result", "Timings"),
@@ -96,6 +99,7 @@ __version__ = RELEASE
 __all__ = [
     "AsyncDatabase",
     "AsyncPast",
+    "AsyncRowStream",
     "AsyncSession",
     "AsyncStatement",
     "AsyncTransaction",
@@ -104,6 +108,7 @@ __all__ = [
     "Config",
     "ConstraintError",
     "Corrupt",
+    "CursorLost",
     "Database",
     "DatabaseExists",
     "DatabaseInfo",
@@ -133,6 +138,7 @@ __all__ = [
     "Record",
     "Restored",
     "Result",
+    "RowStream",
     "Session",
     "Statement",
     "StatementError",

@@ -36,7 +36,7 @@ _SAMPLES: dict[object, object] = {
     Bookmark | None: PLACE, Base | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",),
     tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
-    tuple[Bookmark | None, ...]: (PLACE, None),
+    tuple[Bookmark | None, ...]: (PLACE, None), Failure | None: Failure("CursorLost", ("shop", "text")),
 }  # fmt: skip
 
 

@@ -8,6 +8,8 @@ from typing import overload
 
 from raylite.actors.machine import boottime
 from raylite.policies.query import Mode, Value
+from raylite.router.client.background import background
+from raylite.router.client.cursors import RowStream
 from raylite.router.client.parameters import Bindable, Parameters, with_rows
 from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
 from raylite.router.client.statements import AsyncStatement
@@ -190,6 +192,35 @@ class Statement(Blocking):
             ```
         """
         return as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
+
+    def stream(self, *, timeout: float | None = None) -> RowStream:
+        """Run the statement and return its rows in batches, so that a result of any size needs little memory.
+
+        All rows come from one snapshot. Other queries, including writes in the same session or transaction, can run
+        while the stream is open. A small result takes a single request, and a write runs as it does with `run`.
+
+        Args:
+            timeout: The time limit for each batch, in seconds. The default is 30. In a transaction or on a past state,
+                SQLite must also compute the whole result within this time.
+
+        Returns:
+            An iterator over lists of rows. Close it if you stop reading early.
+
+        Raises:
+            CursorLost: Raised during iteration if the remaining rows were lost, for example in a failover.
+            Error: The statement failed, possibly during iteration. See `Statement.all`.
+
+        Example:
+            ```python
+            with db.prepare("SELECT customer, qty FROM orders").stream() as stream:
+                assert stream.columns == ("customer", "qty")
+                for batch in stream:
+                    print(len(batch), "rows")
+            ```
+        """
+        seconds = self._timeout(timeout)
+        asked = Statement(self._inner.batched(), seconds)._ask(None)
+        return RowStream(self._asker.router, asked, seconds, background.loop)
 
     def _ask(self, timeout: float | None) -> Asked:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""

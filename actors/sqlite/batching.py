@@ -1,0 +1,117 @@
+"""Splits the result of a read into batches while the statement runs, so that its size is not limited by memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Protocol
+
+import apsw
+import msgspec
+
+from raylite.actors.machine import boottime
+from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.actors.sqlite.authorizer import Authorizer
+from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.size import DatabaseSize
+from raylite.actors.sqlite.statement_run import StatementRun
+from raylite.actors.sqlite.trace import Tracer
+from raylite.policies.errors import Interrupted
+from raylite.policies.query import Rows, Statement
+
+
+class BatchSink(Protocol):
+    """Receives a result that exceeds one batch. All methods run on the statement's thread, and may raise `Error`."""
+
+    @property
+    def has_started(self) -> bool:
+        """Whether `start` was called. The statement must not run again then."""
+        ...
+
+    def start(self, first: Rows) -> float | None:
+        """Open a cursor, because more rows follow `first`. Return the statement's new timeout, if it changes."""
+
+    def add(self, rows: list[Row], *, is_last: bool) -> None:
+        """Store the next batch."""
+
+    def check(self) -> None:
+        """Raise if the rows are no longer wanted."""
+
+
+class Batcher:
+    """Keeps the first batch of a read as the statement's result, and passes the later batches to a sink.
+
+    Attributes:
+        sink: Takes the later batches of the running query. Without a sink, a read with limited patience is put aside
+            after its first batch, and any other read returns all of its rows within the usual limits.
+    """
+
+    def __init__(
+        self, path: str, connection: Connection, authorizer: Authorizer, trace: Tracer, size: DatabaseSize
+    ) -> None:
+        self._path, self._connection, self._authorizer = path, connection, authorizer
+        self._trace, self._size = trace, size
+        self.sink: BatchSink | None = None
+
+    def first_batch(self, statement: Statement, rows: Iterator[Row], run: StatementRun) -> Iterator[Row]:
+        """Yield the rows of the first batch, then run the statement to its end. See `Tracer.split`."""
+        counted = self._trace.result_limits
+        max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
+        for row in rows:
+            if run.rows and (counted.rows >= max_rows or counted.bytes >= max_bytes):
+                break
+            yield row
+        else:
+            return
+        if self.sink is not None:
+            self._start_cursor(self.sink, statement, run)
+            self._add_batches(self.sink, chain((row,), rows), max_rows, max_bytes)
+        elif self._trace.is_impatient:
+            self._trace.aside = run.compiled.sql
+            raise Interrupted("the query")
+        else:
+            yield row
+            yield from rows
+
+    def _start_cursor(self, sink: BatchSink, statement: Statement, run: StatementRun) -> None:
+        if self._authorizer.asked:  # SQLite compiled the statement again, so the schema may have changed
+            run.compiled = msgspec.structs.replace(run.compiled, columns=self._columns(statement))
+        first = StatementRun(run.compiled, run.started, 0)
+        first.rows, first.duration = run.rows, boottime() - run.started
+        seconds = sink.start(first.result(self._size.bytes_now()))
+        self._trace.deadline.check_cursor = sink.check
+        if seconds is not None:
+            self._trace.deadline.extend(seconds)
+
+    def _add_batches(self, sink: BatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int) -> None:
+        counted, batch = self._trace.result_limits, list[Row]()
+        add_row = counted.add_row
+        counted.rows = counted.bytes = 0
+        try:
+            for row in rows:
+                if counted.rows >= max_rows or counted.bytes >= max_bytes:
+                    self._trace.deadline.check(boottime())
+                    sink.add(batch, is_last=False)
+                    batch, counted.rows, counted.bytes = [], 0, 0
+                batch.append(row)
+                add_row(row)
+        except apsw.InterruptError:
+            raise
+        except apsw.Error as error:  # a replica would forward SQLite's own error, but rows may have been sent
+            raise translate(error, self._path) from error
+        sink.add(batch, is_last=True)
+
+    def _columns(self, statement: Statement) -> tuple[str, ...]:
+        """Compile the running statement a second time, and return the names of its columns."""
+        names: list[str] = []
+
+        def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+            names.extend(name for name, _ in cursor.get_description())
+            return not cursor.has_vdbe
+
+        cursor = self._connection.cursor()
+        cursor.set_exec_trace(read_columns)
+        with suppress(apsw.ExecTraceAbort):
+            cursor.execute(statement.sql, statement.params, can_cache=False)
+        return tuple(names)

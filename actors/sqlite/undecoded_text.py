@@ -1,0 +1,61 @@
+"""Reads TEXT values that are not valid UTF-8. APSW cannot return them, so the query is wrapped to select blobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from raylite.actors.sqlite.apsw_types import Row
+from raylite.policies.query import Value
+from raylite.policies.sql_tokens import main_keyword, trimmed
+
+Decode = Callable[[bytes], str]
+
+_TEXT: Final = b"t"
+_TAGGED: Final = (
+    "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB) WHEN 'blob' THEN CAST('b' || {0} AS BLOB) "
+    "ELSE {0} END"
+)
+
+
+def can_wrap(sql: str) -> bool:
+    """Return whether the statement can be a subquery."""
+    return main_keyword(sql) in ("SELECT", "VALUES")
+
+
+def wrapped(sql: str, columns: int) -> str:
+    """Return a query with the same rows, in which each text and blob is a blob that starts with its type.
+
+    The OFFSET keeps SQLite from flattening the subquery, which would evaluate each expression twice.
+    """
+    names = [f"c{index}" for index in range(columns)]
+    return (
+        f"WITH _raylite_rows({', '.join(names)}) AS ({trimmed(sql).rstrip(';')}) "
+        f"SELECT {', '.join(map(_TAGGED.format, names))} FROM (SELECT * FROM _raylite_rows LIMIT -1 OFFSET 0)"
+    )
+
+
+def unwrapped(rows: Iterable[Row], decode: Decode) -> Iterator[Row]:
+    """Convert the rows of a `wrapped` query. `decode` gets the bytes of each TEXT value."""
+
+    def untagged(value: Value) -> Value:
+        if not isinstance(value, bytes):
+            return value
+        return decode(value[1:]) if value.startswith(_TEXT) else value[1:]
+
+    return (tuple(map(untagged, row)) for row in rows)
+
+
+def replacing(text: bytes) -> str:
+    """Decode as D1 does, with U+FFFD for each invalid sequence."""
+    return text.decode(errors="replace")
+
+
+def bytewise(text: bytes) -> str:
+    """Decode for `Statement.raw_text`, with one character for each byte."""
+    return text.decode("latin-1")
+
+
+def as_raw_text(row: Row) -> Row:
+    """Convert a row that APSW has decoded to the form of `Statement.raw_text`."""
+    return tuple([bytewise(one.encode()) if isinstance(one, str) else one for one in row])

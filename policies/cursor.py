@@ -1,0 +1,50 @@
+"""The messages with which a client reads the rest of a result that did not fit in its first response.
+
+A statement with `batch_bytes` gets its first batch of rows in the `Answer`. If more rows follow, the answer names a
+cursor at the actor that served it. The client fetches the later batches in order, and then closes the cursor.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from raylite.policies.query import Failure
+
+
+class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Ask for a batch, counted from 0, and release the batches before it. The request is safe to repeat.
+
+    The response is a `CursorBatch`, or empty if the statement has not produced that batch after a while.
+    """
+
+    cursor: str
+    batch: int
+
+
+class RenewCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Keep a cursor from expiring. The response is empty."""
+
+    cursor: str
+
+
+class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Stop a cursor's statement and delete its rows. The response is empty."""
+
+    cursor: str
+
+
+class CursorBatch(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """One batch of a cursor.
+
+    Attributes:
+        data: A MessagePack array of rows, or empty if the statement failed.
+        is_last: Whether this batch completes the result.
+        error: Why the statement failed.
+    """
+
+    data: bytes
+    is_last: bool
+    error: Failure | None = None
+
+
+CursorRequest = FetchCursor | RenewCursor | CloseCursor

@@ -1,0 +1,147 @@
+"""Fetches the batches of a server-side cursor, one batch ahead of the program, and keeps the cursor from expiring."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from itertools import count
+from typing import Final
+
+from raylite.actors.stream.codec import from_failure
+from raylite.policies import limits
+from raylite.policies.cursor import CloseCursor, CursorBatch, FetchCursor, RenewCursor
+from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
+from raylite.router.query.request import SHUT_DOWN
+from raylite.router.query.router import Router
+
+_RENEWALS_PER_LEASE: Final = 4
+_tasks: Final[set[asyncio.Task[None]]] = set()
+"""An event loop holds its tasks only weakly."""
+
+
+class BatchFetcher:
+    """The client's end of one cursor. All methods belong to the router's event loop.
+
+    Args:
+        router: The database's router.
+        actor: The primary or replica that holds the cursor.
+        cursor: The cursor's id.
+
+    Attributes:
+        is_used: Any thread sets this when the program reads a row. An unused cursor is renewed only for a while.
+    """
+
+    def __init__(self, router: Router, actor: str, cursor: str) -> None:
+        self._router, self._actor, self._cursor = router, actor, cursor
+        self.is_used = False
+        self._batch: CursorBatch | None = None
+        self._error: Error | None = None
+        self._arrived, self._taken = asyncio.Event(), asyncio.Event()
+        self._fetching: asyncio.Task[None] | None = None
+        self._release: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Begin to fetch in the background, unless the cursor is already closed."""
+        if self._error is None:
+            self._fetching = _hold(asyncio.get_running_loop().create_task(self._run()))
+
+    async def take(self, seconds: float) -> CursorBatch:
+        """Return the next batch. Do not call this after the last one.
+
+        Raises:
+            CursorLost: The cursor no longer exists.
+            LimitExceeded: The batch did not arrive within `seconds`.
+            Error: The statement failed.
+        """
+        if self._batch is None and self._error is None:
+            try:
+                async with asyncio.timeout(seconds):
+                    await self._arrived.wait()
+            except TimeoutError:
+                advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
+                what = "the wait for the cursor's next rows"
+                raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
+        batch, self._batch = self._batch, None
+        if batch is None:
+            raise self._error or CursorLost(self._router.name, "the cursor was closed")
+        self._arrived.clear()
+        self._taken.set()
+        return batch
+
+    def close(self) -> asyncio.Task[None]:
+        """Stop fetching. Return the task that tells the server, which never fails. Safe to repeat."""
+        self._batch = None
+        self._fail(CursorLost(self._router.name, "the cursor was closed"))
+        if self._fetching is not None:
+            self._fetching.cancel()
+        return self._released()
+
+    def _fail(self, error: Error) -> None:
+        self._error = self._error or error
+        self._arrived.set()
+
+    def _released(self) -> asyncio.Task[None]:
+        if self._release is None:
+            self._release = _hold(asyncio.get_running_loop().create_task(self._send_close()))
+        return self._release
+
+    async def _send_close(self) -> None:
+        with contextlib.suppress(Error):  # the cursor then expires
+            await self._router.request(self._actor, CloseCursor(self._cursor), limits.CLOSE_SECONDS)
+
+    async def _run(self) -> None:
+        try:
+            for number in count():
+                self._batch = batch = await self._fetch(number)
+                self._taken.clear()
+                self._arrived.set()
+                if batch.is_last:
+                    break
+                await self._renew_until_taken()
+        except Error as error:
+            self._fail(error)
+        except BaseException:  # the event loop is ending, or `close` has set its own error
+            self._fail(CursorLost(self._router.name, SHUT_DOWN))
+            raise
+        self._released()
+
+    async def _fetch(self, number: int) -> CursorBatch:
+        """Fetch a batch. A broken connection loses no rows, so the request is repeated for a while."""
+        loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor, number)
+        give_up_at = None
+        while True:
+            try:
+                reply = await self._router.request(self._actor, request, limits.TRANSFER_CALL_SECONDS)
+            except CursorLost:
+                raise
+            except (Unavailable, OutcomeUnknown) as error:
+                give_up_at = give_up_at or loop.time() + limits.CURSOR_RETRY_SECONDS
+                if loop.time() >= give_up_at:
+                    raise CursorLost(self._router.name, error.summary) from None
+                await asyncio.sleep(limits.RETRY_SECONDS)
+                continue
+            if isinstance(reply, CursorBatch):
+                if reply.error is not None:
+                    raise from_failure(reply.error)
+                return reply
+            give_up_at = None
+
+    async def _renew_until_taken(self) -> None:
+        interval, idle = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_LEASE, 0.0
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(interval):
+                    await self._taken.wait()
+                return
+            idle, self.is_used = 0.0 if self.is_used else idle + interval, False
+            if idle >= limits.CURSOR_IDLE_SECONDS:
+                reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
+                raise CursorLost(self._router.name, reason)
+            with contextlib.suppress(Error):  # the next fetch reports a lost cursor
+                await self._router.request(self._actor, RenewCursor(self._cursor), limits.CONNECT_SECONDS)
+
+
+def _hold(task: asyncio.Task[None]) -> asyncio.Task[None]:
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
