@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import threading
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
@@ -19,6 +20,12 @@ from raylite.policies.sql_tokens import trimmed
 from raylite.router.http.error_text import NO_STATEMENT, NO_VACUUM, TOO_BIG, TOO_LONG, WRONG_COUNT, Refused
 
 _BYTE: Final = range(256)
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_HIGH_ESCAPE: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
+_LOW_ESCAPE: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
+_LONE_ESCAPE: Final = re.compile(
+    rb"%b(?!%b)|%b(?<!%b.{6})" % (_HIGH_ESCAPE, _LOW_ESCAPE, _LOW_ESCAPE, _HIGH_ESCAPE)
+)
 _TOO_MANY: Final = (
     f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
     "Split it into smaller requests."
@@ -49,7 +56,7 @@ def decoded(body: bytes) -> tuple[list[Group], bool]:
     """The groups that a body asks for, and whether it is an array; raises `Refused`."""
     try:
         with uncollected():
-            found: Entry | list[Entry] = _DECODER.decode(body)
+            found: Entry | list[Entry] = _DECODER.decode(_without_lone_surrogates(body))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Refused(
             f"invalid request body: {error}. Nothing was run. "
@@ -98,11 +105,12 @@ def groups_of(sent: Iterable[Entry]) -> list[Group]:
 
 
 def _group(entry: Entry, most: int) -> Group | None:
-    if len(_encoded(entry.sql)) > limits.SQL_BYTES:  # before it is cut: that is work for each statement
+    sql = _well_formed(entry.sql)
+    if len(sql.encode()) > limits.SQL_BYTES:  # before it is cut: that is work for each statement
         raise Refused(TOO_LONG)
     if len(entry.params or ()) > limits.PARAMETERS:
         raise Refused(WRONG_COUNT)
-    cut = list(islice(statements(entry.sql), most + 1))
+    cut = list(islice(statements(sql), most + 1))
     if len(cut) > most:
         raise Refused(_TOO_MANY)
     first, *rest = map(trimmed, cut or [""])
@@ -128,7 +136,8 @@ def _value(value: object) -> Value:
         case int() | float():
             return _real(value)
         case str():
-            return _bounded(value, len(_encoded(value)))
+            text = _well_formed(value)
+            return _bounded(text, len(text.encode()))
         case _:
             return _blob(value)
 
@@ -149,14 +158,17 @@ def _real(value: float) -> float:
         raise Refused("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
 
 
-def _encoded(text: str) -> bytes:
-    try:
-        return text.encode()
-    except UnicodeEncodeError as error:
-        raise Refused(
-            "the SQL or a string parameter contains an unpaired Unicode surrogate, which UTF-8 cannot encode. "
-            "Nothing was run."
-        ) from error
+def _well_formed(text: str) -> str:
+    """Replace each lone surrogate with U+FFFD. JavaScript makes one when it cuts a string inside an emoji."""
+    return text if text.isascii() else _SURROGATE.sub("\ufffd", text)
+
+
+def _without_lone_surrogates(body: bytes) -> bytes:
+    """Apply `_well_formed` to the escapes in JSON, because msgspec rejects a lone surrogate."""
+    if rb"\ud" not in body and rb"\uD" not in body:
+        return body
+    # With escaped backslashes spelled as numbers, each remaining backslash starts an escape.
+    return _LONE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
 
 
 def _bounded(value: str | bytes, size: int) -> str | bytes:

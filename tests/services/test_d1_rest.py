@@ -191,7 +191,7 @@ def test_what_cannot_be_understood_is_refused_in_the_envelope(tmp_path: Path) ->
     async def case(client: Client) -> None:
         bodies = (
             b"", b"{", b"3", b"[]", b"{}", b'{"sql": 1}', b'{"batch": [{}]}', b'{"sql": "\\ud800"}', b"\xff",
-            b'{"sql": "SELECT ?", "params": ["\\ud800"]}', b'{"sql": "SELECT ?", "params": [{}]}', b'{"batch": []}',
+            b'{"sql": "SELECT ?", "params": [{}]}', b'{"batch": []}',
             b'{"sql": "SELECT ?", "params": [' + b"9" * 5000 + b"]}", b"[" * 100_000, b'{"sql": "-- nothing"}',
             b'{"sql": "BEGIN"}', b'{"sql": "SELECT 1", "params": {"a": 1}}',
         )  # fmt: skip
