@@ -14,7 +14,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.functions import add_functions
-from raylite.router.dbapi.cursor import without_values
+from raylite.router.dbapi.parameters import without_values
 
 _EQUAL: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
 _RANGE: Final = (

@@ -22,7 +22,7 @@ from raylite.router.client import api
 from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
-from raylite.router.dbapi.cursor import without_values
+from raylite.router.dbapi.parameters import without_values
 
 _SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 

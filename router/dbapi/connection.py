@@ -1,106 +1,51 @@
-"""A connection of PEP 249 that begins and ends transactions as Python's `sqlite3` does, and is one session."""
+"""The DB-API connection: one session, which begins and ends transactions as Python's `sqlite3` does."""
 
 from __future__ import annotations
 
-import re
+import importlib
 import threading
 import warnings
-from collections.abc import Callable, Generator, Iterable, Sequence
+import weakref
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import dropwhile
 from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
-from raylite.actors.sqlite.pragmas import FOREIGN_KEYS, Pragma, is_on, milliseconds, parse_pragma
+import msgspec
+
+from raylite.actors.sqlite.pragmas import milliseconds
 from raylite.actors.sqlite.sql_text import statements
-from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.query import Answer, Mode, Rows, StatementMeta, Value
+from raylite.policies.query import Answer, Mode, Rows
 from raylite.policies.query import Statement as Text
-from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
-from raylite.policies.sql_tokens import GAP, first_word, is_empty
-from raylite.router.client import api
-from raylite.router.client.parameters import checked, with_rows
-from raylite.router.client.sync import Database, Session, Transaction
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.sql_tokens import first_word, is_empty
+from raylite.router.client.background import background
+from raylite.router.client.cursors import Batch, LaterBatches, in_batches
+from raylite.router.client.parameters import checked
+from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.cursor import Cursor, Parameters, RowFactory, bound, row_factory
+from raylite.router.dbapi.chunks import chunks, counting_from, read_ahead
+from raylite.router.dbapi.control import check_alone, isolation_level_of, leading_words, savepoint_name
+from raylite.router.dbapi.cursor import Cursor
 from raylite.router.dbapi.like import matching_case
+from raylite.router.dbapi.parameters import Parameters, bound
+from raylite.router.dbapi.pragmas import Settings, local_result, pragma_of
+from raylite.router.dbapi.row import RowFactory, row_factory
+from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
-_WORD: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"
-_WORDS: Final = re.compile(rf"{GAP}(?:{_WORD})?" + 3 * rf"(?:{GAP}{_WORD})?")
-_CONTROL: Final = re.compile(
-    rf"{GAP}(?:BEGIN(?:{GAP}(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?|COMMIT|END|ROLLBACK)(?:{GAP}TRANSACTION)?{GAP}",
-    re.IGNORECASE,
-)
-_SAVEPOINT: Final = re.compile(
-    rf"{GAP}(?:SAVEPOINT|RELEASE(?:{GAP}SAVEPOINT\b)?){GAP}"
-    r"""("(?:[^"]|"")*"|'(?:[^']|'')*'|`[^`]*`|\[[^\]]*\]|\w+)""",
-    re.IGNORECASE,
-)
-"""Its name is the group."""
-_DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
+DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
 """Stands for the `query_seconds` setting. It is a new object, so identity tells it from an explicit `timeout=30.0`."""
 _LEAST_SECONDS: Final = 1.0
 _FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
-_THERE: Final = frozenset(("regexp", "percentile", "uuid4"))
-"""Functions that programs bring along, for many builds of SQLite have none of that name."""
+_BUILT_IN: Final = frozenset(("regexp", "percentile", "uuid4"))
+"""Functions that programs often register, because many builds of SQLite lack them."""
 _CHANGES: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
-"""What begins a transaction, as in `sqlite3`."""
-_SETTLED: Final[dict[str, Value]] = {
-    "journal_mode": "wal",
-    "synchronous": 2,
-    "read_uncommitted": 0,
-    "locking_mode": "normal",
-    "wal_autocheckpoint": 0,
-    "cache_size": -2000,
-    "temp_store": 0,
-    "mmap_size": 0,
-}
-"""PRAGMAs that set what raylite settles by itself, and what they answer: setting them changes nothing."""
-_ANSWERS_WHEN_SET: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
-_SWITCHES: Final = (
-    "recursive_triggers",
-    "legacy_alter_table",
-    "ignore_check_constraints",
-    "defer_foreign_keys",
-)
-"""PRAGMAs that are off until a connection turns them on: then each of its transactions begins with them."""
-
-
-class Seen:
-    """A bookmark that several connections share, so that each connection sees what the others have read and written.
-
-    Pass the same `Seen` object to `connect` for each connection to one database. The object is thread-safe.
-
-    Attributes:
-        bookmark: The newest bookmark that any of the connections has seen, or `""`.
-        unsure: The number of writes that raised `OutcomeUnknown`. After each such write, every connection sends its
-            next query to the primary.
-
-    Example:
-        ```python
-        from raylite import dbapi
-
-        seen = dbapi.Seen()
-        writer = dbapi.connect("shop", seen=seen, autocommit=True)
-        reader = dbapi.connect("shop", seen=seen)
-        writer.execute("DELETE FROM orders")
-        assert reader.execute("SELECT * FROM orders").fetchall() == []
-        ```
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()  # a signal's handler may use another connection in the middle
-        self.bookmark = ""
-        self.unsure = 0
-
-    def note(self, bookmark: str) -> None:
-        """Internal: record that a connection has seen this bookmark."""
-        with self._lock:
-            self.bookmark = max(self.bookmark, bookmark)
+"""The statements that begin a transaction, as in `sqlite3`."""
 
 
 class Connection:
@@ -115,15 +60,17 @@ class Connection:
     does not close the connection. The exception classes of PEP 249 are also available as attributes.
 
     Attributes:
-        timeout: The time limit for each statement, in seconds, including both waiting and execution.
+        timeout: The time limit for each statement, in seconds, including both waiting and execution. For a large
+            result, the limit applies to each batch of rows.
         total_changes: The number of rows that the connection has inserted, updated or deleted.
         text_factory: A function that converts the UTF-8 bytes of each `TEXT` value. The default, `str`, decodes them.
+            Any other function also receives text that is not valid UTF-8, except from `RETURNING`.
         is_current: Whether the connection was opened with `consistency="first-primary"`.
     """
 
     # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
     # _changes: guards `_transaction`. It is never held while waiting for a statement, so a rollback can interrupt one.
-    # _settings: the PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+    # _cursors: the server-side cursors that may be open. `_changes` guards the set.
     # _latest: identifies the latest request in a transaction.
     # _commits: held while a commit is in flight.
     # _failed: the error of the latest commit.
@@ -135,34 +82,35 @@ class Connection:
     NotSupportedError = errors.NotSupportedError
 
     __slots__ = (
-        "__weakref__", "_autocommit", "_changes", "_closed", "_commits", "_failed", "_latest", "_level",
-        "_matches_case", "_row_factory", "_savepoints", "_seen", "_session", "_settings", "_sure", "_transaction",
+        "__weakref__", "_autocommit", "_changes", "_closed", "_commits", "_cursors", "_failed", "_latest", "_level",
+        "_row_factory", "_savepoints", "_seen", "_session", "_settings", "_sure", "_transaction",
         "_uncommitted", "is_current", "text_factory", "timeout", "total_changes",
     )  # fmt: skip
 
     def __init__(
         self,
         session: Session,
-        timeout: float = _DEFAULT_TIMEOUT,
+        timeout: float = DEFAULT_TIMEOUT,
         seen: Seen | None = None,
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     ) -> None:
-        self.timeout, self.total_changes = max(_timeout_of(session, timeout), _LEAST_SECONDS), 0
+        self.timeout, self.total_changes = max(timeout_of(session, timeout), _LEAST_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._seen = session, seen or Seen()
         self._sure = 0
-        self._closed = self._matches_case = False
+        self._closed = False
         self._failed: BaseException | None = None
         self.is_current = False
-        self._settings: dict[str, str] = {}
+        self._settings = Settings()
+        self._cursors: weakref.WeakSet[LaterBatches] = weakref.WeakSet()
         self._latest: object = None
         self._transaction: Transaction | None = None
         self._changes, self._commits = threading.RLock(), threading.RLock()
         self._uncommitted = UncommittedWrites()
         self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
-        self._level, self._autocommit = _level(isolation_level), autocommit
+        self._level, self._autocommit = isolation_level_of(isolation_level), autocommit
 
     def __enter__(self) -> Self:
         self.check_open()
@@ -192,7 +140,7 @@ class Connection:
 
     @isolation_level.setter
     def isolation_level(self, wanted: str | None) -> None:
-        self._level = _level(wanted)
+        self._level = isolation_level_of(wanted)
         if wanted is None:
             self._commit()
 
@@ -340,8 +288,33 @@ class Connection:
         if not self._closed:
             self._end(Transaction.rollback)
         self._closed = True
+        with self._changes:
+            for later in [*self._cursors]:
+                later.close()
         if discards_writes:
             self._uncommitted.warn()
+
+    def iterdump(self, **options: Any) -> Iterator[str]:
+        """Return an iterator over SQL statements that recreate the database, exactly as in `sqlite3`.
+
+        The dump includes the connection's uncommitted writes. As in `sqlite3`, each table is read separately unless a
+        transaction is open. Use `Database.export` for a snapshot of a database that other clients are changing.
+
+        Args:
+            **options: The options of `sqlite3.Connection.iterdump` in this version of Python, such as `filter`.
+
+        Example:
+            ```python
+            from raylite import dbapi
+
+            script = " ".join(dbapi.connect("shop").iterdump())
+            assert "CREATE TABLE orders" in script
+            ```
+        """
+        self.check_open()
+        # The standard library's method calls this function, which needs only a DB-API connection.
+        lines: Iterator[str] = importlib.import_module("sqlite3.dump")._iterdump(self, **options)
+        return lines
 
     def create_function(self, name: str, narg: int, func: object, *, deterministic: bool = False) -> None:
         """Raise `NotSupportedError`, because SQL runs in another process and cannot call your Python functions.
@@ -358,7 +331,7 @@ class Connection:
         Raises:
             NotSupportedError: `name` is not one of the accepted names.
         """
-        if name.lower() not in _THERE:
+        if name.lower() not in _BUILT_IN:
             self._refuse()
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
@@ -374,19 +347,32 @@ class Connection:
 
     # For cursors
 
-    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool]:
-        """Internal: run one statement. Return its result and whether the statement is a write."""
+    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, LaterBatches | None]:
+        """Internal: run one statement. Return its first rows, whether it is a write, and its other rows, if any."""
         self.check_open()
         with errors.translating():
             text = checked(Mode.RUN, sql, bound(sql, parameters))
         if is_empty(sql):
-            return _nothing(), False
-        words = [one.upper() for one in _WORDS.match(sql).groups(default="")]  # type: ignore[union-attr]  # always
+            return local_result(), False, None
+        words = leading_words(sql)
         rows = self._run_control(text, words) or self._run_pragma(sql)
         if rows is not None:
-            return rows, False
-        answer = self._ask([text], Mode.RUN, words[0])
-        return answer.results[0], answer.wrote
+            return rows, False, None
+        answer, later = (
+            self._ask([text if words[0] in _CHANGES else in_batches(text)], Mode.RUN, words[0]),
+            None,
+        )
+        if answer.cursor:
+            router = self._session._asker.router  # pyright: ignore[reportPrivateUsage]
+            later = LaterBatches(router, answer, self.timeout, background.loop)
+            with self._changes:
+                self._cursors.add(later)
+        return answer.results[0], answer.wrote, later
+
+    def next_batch(self, later: LaterBatches) -> Batch:
+        """Internal: wait for the next rows of a large result."""
+        with errors.translating():
+            return later.next_blocking()
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
         """Internal: run a statement once for each row of values, and return the number of changed rows.
@@ -394,24 +380,32 @@ class Connection:
         See `Cursor.executemany` for what remains after an error.
         """
         self.check_open()
-        if first_word(sql) == "SELECT":
+        word = first_word(sql)
+        if word == "SELECT":
             raise errors.ProgrammingError("executemany() can only execute DML statements")
-        with errors.translating():
-            given = [bound(sql, row) for row in rows]
-            starts = range(0, len(given), limits.MANY_ROWS)
-            texts = [with_rows(sql, given[start : start + limits.MANY_ROWS]) for start in starts]
-        is_by_itself = len(texts) > 1 and self._transaction is None and not self._begins(first_word(sql))
-        try:
-            if is_by_itself:
+        texts = chunks(sql, rows, lambda: self._transaction is not None)
+        if self._transaction is not None:
+            return self._run_chunks(texts, word)
+        with read_ahead(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
+            if not are_several or self._transaction is not None or self._begins(word):
+                return self._run_chunks(texts, word)
+            try:
                 self.run_one("BEGIN", ())
-            done = [self._ask([text], Mode.MANY, first_word(sql)).results[0].meta for text in texts]
-            if is_by_itself:
+                changes = self._run_chunks(texts, word)
                 self._commit()
-        except BaseException:  # a signal's, too
-            if is_by_itself:
+            except BaseException:  # an interrupt, too
                 self._end(Transaction.rollback)
-            raise
-        return sum(one.own_changes for one in done)
+                raise
+            return changes
+
+    def _run_chunks(self, texts: Iterator[Text], word: str) -> int:
+        done = changes = 0
+        for text in texts:
+            self.check_open()
+            with counting_from(done):
+                changes += self._ask([text], Mode.MANY, word).results[0].meta.own_changes
+            done += len(text.rows)
+        return changes
 
     def run_script(self, sql: object) -> None:
         """Internal: run a script as `Cursor.executescript` describes. Leading PRAGMAs run before the transaction."""
@@ -425,8 +419,8 @@ class Connection:
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
         is_batch = not any(
-            first_word(one.sql) in ("BEGIN", "SAVEPOINT") or _pragma(one.sql)
-            for one in dropwhile(lambda one: _pragma(one.sql), texts)
+            first_word(one.sql) in ("BEGIN", "SAVEPOINT") or pragma_of(one.sql)
+            for one in dropwhile(lambda one: pragma_of(one.sql), texts)
         )
         committed = uncommitted = False
         level = self._level
@@ -434,10 +428,13 @@ class Connection:
             self._level = None  # only its own BEGIN begins a transaction
         try:
             for index, one in enumerate(texts):
-                if is_batch and not _pragma(one.sql):
+                if is_batch and not pragma_of(one.sql):
                     self._run_batch(texts[index:])
                     break
-                uncommitted |= self.run_one(one.sql, ())[0].meta.changed_db
+                rows, _, later = self.run_one(one.sql, ())
+                while later is not None and not later.is_complete:  # a later row can fail the script
+                    self.next_batch(later)
+                uncommitted |= rows.meta.changed_db
                 if self._transaction is None:
                     committed |= uncommitted and first_word(one.sql) != "ROLLBACK"
                     uncommitted = False
@@ -465,10 +462,10 @@ class Connection:
         self._end(lambda transaction: transaction.commit(timeout=self.timeout))
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
-        """Ends the open transaction; if `since` is given only if that was asked last: threads may share one.
+        """End the open transaction. With `since`, do so only if no other thread has sent a later request in it.
 
-        A commit that fails ends it, too. After an `IntegrityError` nothing is run before a rollback: in `sqlite3` the
-        transaction would be open still.
+        A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a rollback,
+        because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commits:
@@ -490,7 +487,7 @@ class Connection:
         try:
             with self._noting():
                 end(transaction)
-        except BaseException as error:  # a signal's, too
+        except BaseException as error:  # an interrupt, too
             self._failed = error
             raise
 
@@ -498,7 +495,7 @@ class Connection:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
         self._uncommitted.clear()
-        self._settings.pop("defer_foreign_keys", None)  # SQLite forgets it, too
+        self._settings.end_transaction()
         return transaction
 
     def catch_up(self) -> None:
@@ -508,7 +505,7 @@ class Connection:
 
     @contextmanager
     def _noting(self) -> Generator[None]:
-        """What comes of a query within is for all that share `seen`."""
+        """Translate errors, and tell the connections that share `seen` the outcome of a query."""
         try:
             with errors.translating():
                 yield
@@ -519,13 +516,11 @@ class Connection:
             self._seen.note(self.bookmark)
 
     def _run_control(self, text: Text, words: list[str]) -> Rows | None:
-        """What comes of BEGIN, COMMIT, ROLLBACK and savepoints; None for all else."""
+        """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
         first, begins = words[0], self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
-        if (first == "BEGIN" or ends) and not _CONTROL.fullmatch(text.sql):
-            raise errors.ProgrammingError(
-                f"unexpected SQL after {first}. Nothing was run. Execute {first} as a separate statement"
-            )
+        if first == "BEGIN" or ends:
+            check_alone(text.sql, first)
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
@@ -536,8 +531,7 @@ class Connection:
                 raise errors.OperationalError(f"cannot {what} - no transaction is active")
             self._end(Transaction.rollback) if first == "ROLLBACK" else self._commit_unless_failed()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
-            found = _SAVEPOINT.match(text.sql)
-            name = found[1].strip("\"'`[]").upper() if found else ""
+            name = savepoint_name(text.sql)
             self._ask([text], Mode.RUN, first)
             if first == "SAVEPOINT" and (begins or self._savepoints):
                 self._savepoints.append(name)
@@ -548,44 +542,21 @@ class Connection:
                     self._commit()
         else:
             return None
-        return _nothing()
+        return local_result()
 
     def _run_pragma(self, sql: str) -> Rows | None:
-        """What comes of a PRAGMA for what raylite settles by itself, or this connection does; None for all else."""
-        found = _pragma(sql)
-        if found is None:
+        """Run a PRAGMA that the connection handles itself. Return None for any other statement."""
+        pragma = pragma_of(sql)
+        if pragma is None:
             return None
-        name, value = found
-        if name == "busy_timeout":
-            if value is not None:
-                self.timeout = max(_LEAST_SECONDS, milliseconds(value) / 1000)
-            return _nothing("timeout", round(self.timeout * 1000))
-        if name == "case_sensitive_like":
-            self._matches_case = is_on(value or "off")
-            return _nothing()
-        if name == "foreign_keys":
-            if value is None:
-                return _nothing(name, int(name not in self._settings))
-            if self._transaction is None:  # else SQLite ignores it
-                self._set(name, "" if is_on(value) else f"PRAGMA {name}=OFF")
-            return _nothing()
-        if name in _SWITCHES:
-            if value is None:
-                return _nothing(name, int(name in self._settings))
-            self._set(name, f"PRAGMA {name} = ON" if is_on(value) else "")
-            return _nothing() if self._transaction is None else None
-        if name not in _SETTLED:
-            return None
-        return _nothing(name, _SETTLED[name]) if value is None or name in _ANSWERS_WHEN_SET else _nothing()
-
-    def _set(self, name: str, text: str) -> None:
-        """From here on each transaction begins with this text, "" for none."""
-        settings = {**self._settings, name: text}
-        first = sorted(settings, key=lambda one: one != "foreign_keys")
-        self._settings = {one: settings[one] for one in first if settings[one]}
+        if pragma.name != "busy_timeout":
+            return self._settings.run(pragma, in_transaction=self._transaction is not None)
+        if pragma.value is not None:
+            self.timeout = max(_LEAST_SECONDS, milliseconds(pragma.value) / 1000)
+        return local_result("timeout", round(self.timeout * 1000))
 
     def _begins(self, word: str) -> bool:
-        """Whether a statement that begins with this word begins a transaction."""
+        """Return whether a statement with this first word begins a transaction."""
         if word in ("BEGIN", "SAVEPOINT"):
             return True
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
@@ -593,20 +564,18 @@ class Connection:
         return not self._autocommit
 
     def _run_batch(self, texts: list[Text]) -> list[Rows]:
-        """What each statement did, all in one transaction; nothing is sent for none."""
+        """Run statements in one transaction, and return their results. An empty batch sends no request."""
         self.check_open()
-        for name, value in filter(None, (_pragma(text.sql) for text in texts)):
-            if name == FOREIGN_KEYS and value is not None and not is_on(value) and name not in self._settings:
-                raise errors.NotSupportedError(
-                    "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
-                    "Run it with execute() first, outside a transaction"
-                )
+        for text in texts:
+            self._settings.check_batched(text.sql)
         return self._ask(texts, Mode.BATCH, "").results if texts else []
 
     def _ask(self, texts: list[Text], mode: Mode, word: str) -> Answer:
-        if self._matches_case:
+        if self._settings.matches_case:
             texts = [matching_case(one) for one in texts]
-        with self._commits:  # another thread's may be under way: what it has written is seen
+        if self.text_factory is not str:
+            texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
+        with self._commits:  # wait for another thread's commit, so that this query sees its writes
             if isinstance(self._failed, errors.IntegrityError):
                 raise errors.OperationalError(_FAILED) from self._failed
             self._failed = None
@@ -617,7 +586,7 @@ class Connection:
                 self._session.see(seen)
             if unsure != self._sure:
                 self._session.see(FIRST_PRIMARY)
-            if alone and (not self._settings or word in ("SELECT", "VACUUM")):
+            if alone and (not self._settings.changed or word in ("SELECT", "VACUUM")):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._ask_inside(texts, mode, word)
@@ -626,9 +595,10 @@ class Connection:
         return answer
 
     def _ask_inside(self, texts: list[Text], mode: Mode, word: str) -> Answer:
-        """In the open transaction, or in a new one, which begins at the primary with its first statement.
+        """Run statements in the open transaction, or in a new one.
 
-        One that this connection's settings need for a statement that is by itself is nobody else's.
+        A statement in autocommit mode needs a transaction if the connection has PRAGMA settings. Other threads do not
+        share that transaction.
         """
         with self._changes:
             transaction, is_new = self._transaction, self._transaction is None
@@ -638,7 +608,7 @@ class Connection:
             if not is_own:
                 self._transaction = transaction
             self._latest = mine = object()
-            settings = [*self._settings.values()] if is_new else []
+            settings = [*self._settings.changed.values()] if is_new else []
         try:
             for text in settings:
                 transaction.answer([Text(text)], mode=Mode.RUN, timeout=self.timeout)
@@ -652,94 +622,15 @@ class Connection:
         except BaseException:
             if is_own:
                 transaction.rollback()
-            elif is_new:  # there is nothing in it, and others would wait for its end
+            elif is_new:  # the transaction is empty, and other writers would wait for it
                 self._end(Transaction.rollback, mine)
             raise
         finally:
             if is_own:
-                self._settings.pop("defer_foreign_keys", None)
+                self._settings.end_transaction()
         return answer
 
 
-def _pragma(sql: str) -> Pragma | None:
-    """Parse a PRAGMA; return None for any other statement. SQLite applies a setting even under EXPLAIN."""
-    return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
-
-
-def _level(wanted: object) -> str | None:
-    if wanted is None:
-        return None
-    if not isinstance(wanted, str):
-        raise TypeError("isolation_level must be str or None")
-    level = str.upper(wanted)
-    if level not in ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
-        raise ValueError("isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE'")
-    return level
-
-
-def _nothing(name: str = "", value: Value = None) -> Rows:
-    """What comes of a statement that asked nobody: one value under a name, or nothing."""
-    rows: list[tuple[Value, ...]] = [(value,)] if name else []
-    return Rows((name,) if name else (), rows, StatementMeta(0.0, 0, 0, False, 0, 0, 0))
-
-
-def _timeout_of(session: Session, timeout: float) -> float:
-    return session._seconds if timeout is _DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]
-
-
-def connect(
-    name: str | Database,
-    *,
-    region: str | None = None,
-    create: bool = False,
-    placement: str = "auto",
-    consistency: str = FIRST_UNCONSTRAINED,
-    timeout: float = _DEFAULT_TIMEOUT,
-    seen: Seen | None = None,
-    isolation_level: str | None = "",
-    autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
-    factory: Callable[..., Connection] = Connection,
-) -> Connection:
-    """Open a DB-API connection to a database.
-
-    If this process is not yet connected to raylite, `connect` calls `raylite.init` automatically.
-
-    Args:
-        name: The database's name, or a `raylite.Database` handle.
-        region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
-        create: Whether to create the database if it does not exist.
-        placement: Where a new database runs, as for `raylite.connect`.
-        consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
-            `Database.with_session`.
-        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
-            `query_seconds` setting.
-        seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
-        isolation_level: The initial value of `Connection.isolation_level`.
-        autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
-        factory: A subclass of `Connection` to instantiate.
-
-    Raises:
-        OperationalError: The database does not exist, or raylite did not respond.
-        ProgrammingError: `name`, `region`, `placement` or `consistency` is invalid.
-
-    Example:
-        ```python
-        from raylite import dbapi
-
-        connection = dbapi.connect("shop")
-        with connection:  # commits at the end of the block
-            connection.execute("INSERT INTO orders (customer, qty) VALUES (?, ?)", ("linus", 2))
-        assert connection.execute("SELECT count(*) FROM orders").fetchone() == (3,)
-        connection.close()
-        ```
-    """
-    with errors.translating():
-        database = (
-            api.connect(name, create=create, region=region, placement=placement)
-            if isinstance(name, str)
-            else name
-        )
-        session = database.with_session(consistency)
-        made = factory(session, _timeout_of(session, timeout), seen, isolation_level, autocommit)
-    made.is_current = consistency == FIRST_PRIMARY
-    return made
+def timeout_of(session: Session, timeout: float) -> float:
+    """Return the timeout, or the session's default in place of `DEFAULT_TIMEOUT`."""
+    return session._seconds if timeout is DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]

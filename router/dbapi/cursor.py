@@ -1,34 +1,33 @@
-"""The PEP 249 cursor, its rows and its parameters."""
+"""The DB-API cursor."""
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
-from raylite.policies import limits
-from raylite.policies.query import Rows, Value
-from raylite.policies.sql_tokens import TokenKind, first_word, main_keyword, tokens_of
-from raylite.router.client.parameters import Bindable, values
+from raylite.policies.query import Rows
+from raylite.policies.sql_tokens import first_word, main_keyword
+from raylite.router.client.cursors import Batch, LaterBatches
 from raylite.router.dbapi import errors
+from raylite.router.dbapi.parameters import Parameters
+from raylite.router.dbapi.row import row_factory
 
 if TYPE_CHECKING:
     from raylite.router.dbapi.connection import Connection
 
-Parameters = Sequence[Any] | Mapping[str, Any]
-"""Values for `?`, or by name for `:name`, `@name` and `$name`."""
-RowFactory = Callable[[Any, tuple[Value, ...]], Any]
 Column = tuple[str, None, None, None, None, None, None]
 _COUNTED: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
-_PLAIN: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
 
 
 class Cursor:
     """A DB-API cursor, which runs statements and holds the result of the latest statement.
 
-    The whole result arrives when the statement runs, so fetching rows sends no request. A cursor is an iterator over
-    its rows, and a context manager that closes the cursor on exit. Use a cursor from one thread at a time.
+    A small result arrives when the statement runs. A large result arrives in batches while its rows are fetched, so it
+    needs little memory. All rows come from one snapshot, which later writes, commits and rollbacks do not affect. If
+    the remaining rows are lost, for example in a failover, fetching raises `OperationalError`.
+
+    A cursor is an iterator over its rows, and a context manager that closes the cursor on exit. Use a cursor from one
+    thread at a time.
 
     Attributes:
         connection: The connection that created the cursor.
@@ -44,6 +43,8 @@ class Cursor:
     __slots__ = (
         "__weakref__",
         "_closed",
+        "_is_raw",
+        "_later",
         "_next",
         "_rows",
         "arraysize",
@@ -58,7 +59,8 @@ class Cursor:
         self.connection, self.row_factory = connection, connection.row_factory
         self.arraysize, self.lastrowid = 1, cast("int | None", None)
         self._closed = False
-        self._rows: list[tuple[Value, ...]] = []
+        self._rows: Batch = []
+        self._later: LaterBatches | None = None
         self._forget()
         if rows is not None:
             self._take(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
@@ -69,7 +71,7 @@ class Cursor:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __iter__(self) -> Iterator[Row]:
+    def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
@@ -105,16 +107,19 @@ class Cursor:
             ```
         """
         self._begin()
-        rows, wrote = self.connection.run_one(sql, parameters)
+        rows, wrote, self._later = self.connection.run_one(sql, parameters)
         self._take(sql, rows, wrote=wrote)
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Self:
         """Run a write statement once for each set of parameters, and return this cursor.
 
-        The parameter sets are sent in chunks of 100,000, and the output of `RETURNING` is discarded. After an error,
-        the failed chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in
+        Any number of parameter sets is sent in chunks, and the output of `RETURNING` is discarded. After an error, the
+        failed chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in
         that transaction. With `autocommit=True` and no open transaction, all chunks are rolled back.
+
+        In an open transaction, the sets of a generator are sent as they are produced. Otherwise the generator runs to
+        its end before the transaction starts, and a temporary file holds the sets.
 
         Args:
             sql: The statement.
@@ -157,26 +162,43 @@ class Cursor:
         Args:
             size: The maximum number of rows. The default is `arraysize`.
         """
-        count = self.arraysize if size is None else size
-        return self._fetch(self._next + max(0, count))
+        return self._fetch(max(0, self.arraysize if size is None else size))
 
     def fetchall(self) -> list[Any]:
         """Return a list of all remaining rows."""
         return self._fetch(None)
 
-    def _fetch(self, end: int | None) -> list[Any]:
-        found = self._left()[self._next : end]
+    def _fetch(self, count: int | None) -> list[Any]:
+        self.connection.check_open()
+        if self._closed:
+            raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
+        if self._later is not None:
+            self._buffer(count)
+        found = self._rows[self._next : None if count is None else self._next + count]
         self._next += len(found)
         text, make = self.connection.text_factory, row_factory(self.row_factory)
-        if text is not str:
-            found = [
-                tuple([text(one.encode()) if isinstance(one, str) else one for one in row]) for row in found
-            ]
+        if text is not str or self._is_raw:
+            found = _with_text(found, text, "latin-1" if self._is_raw else "utf-8")
         return found if make is None else [make(self, row) for row in found]
+
+    def _buffer(self, count: int | None) -> None:
+        """Fetch batches until `count` unread rows are in memory, or all rows for None."""
+        while self._later is not None and (count is None or len(self._rows) - self._next < count):
+            del self._rows[: self._next]
+            self._next = 0
+            try:
+                self._rows += self.connection.next_batch(self._later)
+            except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
+                self._later.close()
+                raise
+            if self._later.is_complete:
+                self._later = None
+        if self._later is not None:
+            self._later.note_use()
 
     def close(self) -> None:
         """Close the cursor and release its rows. `description`, `rowcount` and `lastrowid` keep their values."""
-        self._rows = []
+        self._release()
         self._closed = True
 
     def setinputsizes(self, sizes: object) -> None:
@@ -202,8 +224,13 @@ class Cursor:
     def _forget(self) -> None:
         self.description: tuple[Column, ...] | None = None
         self.rowcount = -1
-        self._rows = []
-        self._next = 0
+        self._is_raw = self.connection.text_factory is not str  # the connection then asks for `raw_text`
+        self._release()
+
+    def _release(self) -> None:
+        if self._later is not None:
+            self._later.close()
+        self._rows, self._next, self._later = [], 0, None
 
     def _take(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._rows = rows.rows
@@ -214,114 +241,18 @@ class Cursor:
         if wrote and main_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
 
-    def _left(self) -> list[tuple[Value, ...]]:
-        self.connection.check_open()
-        if self._closed:
-            raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
-        return self._rows
 
-
-class Row(Sequence[Value]):
-    """A row whose values can be accessed by index or by case-insensitive column name, like `sqlite3.Row`.
-
-    Example:
-        ```python
-        from raylite import dbapi
-
-        connection = dbapi.connect("shop")
-        connection.row_factory = dbapi.Row
-        row = connection.execute("SELECT customer, qty FROM orders WHERE id = 1").fetchone()
-        assert row["customer"] == row[0] == "ada"
-        ```
-    """
-
-    __slots__ = ("_names", "_values")
-
-    def __init__(self, cursor: Cursor, values_: tuple[Value, ...]) -> None:
-        self._names = tuple(column[0] for column in cursor.description or ())
-        self._values = values_
-
-    def __getitem__(self, key: int | slice | str) -> Any:
-        if not isinstance(key, str):
-            return self._values[key]
-        for name, value in zip(self._names, self._values, strict=True):
-            if name.lower() == key.lower():
-                return value
-        raise IndexError("No item with that key")
-
-    def __len__(self) -> int:
-        return len(self._values)
-
-    def __iter__(self) -> Iterator[Value]:
-        return iter(self._values)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Row) and (self._names, self._values) == (other._names, other._values)
-
-    def __hash__(self) -> int:
-        return hash((self._names, self._values))
-
-    def __repr__(self) -> str:
-        return f"<row {dict(zip(self._names, self._values, strict=True))}>"
-
-    def keys(self) -> list[str]:
-        """Return the column names, in order."""
-        return list(self._names)
-
-
-def row_factory(wanted: Any) -> RowFactory | None:
-    """The same, but `Row` for `sqlite3.Row`, which takes no cursor but its own."""
-    return Row if wanted is sqlite3.Row else wanted
-
-
-def bound(sql: str, parameters: object) -> tuple[Value, ...]:
-    """The parameters as they travel; raises `ProgrammingError` if one is missing, or is nothing that SQLite has.
-
-    What has a name in the text is found by that, if they are a mapping. Other types go through the adapters that were
-    registered with `sqlite3`, which has some for dates.
-    """
-    if isinstance(parameters, Mapping):
-        return bound("", _by_name(sql, cast("Mapping[str, Any]", parameters)))
-    if isinstance(parameters, str | bytes) or not hasattr(parameters, "__getitem__"):
-        kind = type(parameters).__name__
-        raise errors.ProgrammingError(f"parameters are unsupported type: {kind}. Nothing was run")
-    return values(
-        [one if type(one) in _PLAIN else _adapted(one) for one in cast("Iterable[Any]", parameters)]
-    )
-
-
-def without_values(sql: str) -> list[None]:
-    """Return a NULL for each parameter of the statement."""
-    numbers: dict[str, int] = {}
-    count = 0
-    for _, text, _ in tokens_of(sql, TokenKind.PARAMETER):
-        if text == "?":
-            count += 1
-        elif text.startswith("?"):
-            count = max(count, min(int(text[1:10]), limits.PARAMETERS + 1))
-        else:
-            count = max(count, numbers.setdefault(text, count + 1))
-    return [None] * count
-
-
-def _by_name(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
-    """Return the values in the order in which their names first appear, which is how SQLite numbers them."""
-    found: dict[str, Any] = {}
-    for _, name, _ in tokens_of(sql, TokenKind.PARAMETER):
-        if name.startswith("?"):
-            raise errors.ProgrammingError(
-                f"Binding {len(found) + 1} ('{name}') has no name, but you supplied a dictionary. Nothing was run"
-            )
-        if name not in found:
-            try:
-                found[name] = parameters[name[1:]]
-            except KeyError:
-                missing = f"You did not supply a value for binding parameter {name}. Nothing was run"
-                raise errors.ProgrammingError(missing) from None
-    return list(found.values())
-
-
-def _adapted(value: Any) -> Bindable:
-    with suppress(sqlite3.ProgrammingError):  # it is refused with its place
-        value = sqlite3.adapt(value, sqlite3.PrepareProtocol)
-    return cast("Bindable", value)
+def _with_text(rows: Batch, factory: Callable[[bytes], Any], encoding: str) -> Batch:
+    """Apply a `text_factory`. `encoding` turns a value as it arrived into the bytes that the database holds."""
+    convert = bytes.decode if factory is str else factory
+    try:
+        return [
+            tuple([convert(one.encode(encoding)) if isinstance(one, str) else one for one in row])
+            for row in rows
+        ]
+    except UnicodeDecodeError as error:
+        if factory is not str:
+            raise
+        raise errors.OperationalError(
+            "the result contains text that is not valid UTF-8. Set text_factory"
+        ) from error

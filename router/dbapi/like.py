@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from raylite.policies.query import Statement
 from raylite.policies.sql_tokens import Token, TokenKind, tokens
 from raylite.router.dbapi import errors
@@ -45,7 +47,7 @@ def matching_case(statement: Statement) -> Statement:
         parts += sql[copied : token.start], "GLOB", sql[token.end : pattern.start], text
         parts.append(sql[pattern.end : operand_end])
         copied = end
-    return Statement("".join(parts) + sql[copied:], tuple(params), statement.rows)
+    return msgspec.structs.replace(statement, sql="".join(parts) + sql[copied:], params=tuple(params))
 
 
 def _operand(following: Sequence[Token]) -> tuple[Token, str | None, int, int]:

@@ -20,6 +20,7 @@ from raylite import dbapi
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.router.client.cursors import Batch, LaterBatches
 from raylite.router.client.sync import Transaction
 from raylite.router.dbapi.errors import is_gone
 
@@ -174,12 +175,14 @@ def _awaited(thread: ThreadPoolExecutor | None, work: Callable[..., T], *argumen
 
 
 class _Cursor(dbapi.Cursor):
-    """Its rows are there: closing it waits for nothing."""
+    """A cursor whose `close` does not block."""
 
     __slots__ = ()
 
     async def _async_soft_close(self) -> None:
-        """SQLAlchemy goes on without its greenlet."""
+        """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
+        if self._later is not None:
+            await util.greenlet_spawn(self._buffer, None)
 
 
 class _Connection(dbapi.Connection):
@@ -197,6 +200,10 @@ class _Connection(dbapi.Connection):
 
     def _ask(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         return _awaited(self._thread, super()._ask, texts, mode, word)
+
+    def next_batch(self, later: LaterBatches) -> Batch:
+        """See `dbapi.Connection.next_batch`."""
+        return _awaited(self._thread, super().next_batch, later)
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
         # A rollback waits for nobody, and must not wait for the statement that it ends.

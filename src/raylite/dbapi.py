@@ -4,8 +4,9 @@ from typing import Final
 
 import apsw
 
-from raylite.router.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection, Seen, connect
-from raylite.router.dbapi.cursor import Cursor, Row
+from raylite.router.dbapi.connecting import connect
+from raylite.router.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection
+from raylite.router.dbapi.cursor import Cursor
 from raylite.router.dbapi.errors import (
     DatabaseError,
     DataError,
@@ -19,6 +20,8 @@ from raylite.router.dbapi.errors import (
     ProgrammingError,
     Warning,
 )
+from raylite.router.dbapi.row import Row
+from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.types import (
     BINARY,
     DATETIME,

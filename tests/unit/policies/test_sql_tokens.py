@@ -12,7 +12,7 @@ import pytest
 
 from raylite.policies.fingerprints import fingerprint, without_literals
 from raylite.policies.sql_tokens import TokenKind, main_keyword, statement_end, tokens, tokens_of, trimmed
-from raylite.router.dbapi.cursor import without_values
+from raylite.router.dbapi.parameters import without_values
 
 FRAGMENTS = (
     *";;;;'\"`[]*/-\n\t(é1x",

@@ -1,0 +1,119 @@
+"""Splits the parameters of `executemany` into chunks that each fit in one request."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, islice
+from typing import Final
+
+import msgspec
+
+from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.sqlite.result_limits import row_bytes
+from raylite.policies import errors as own
+from raylite.policies import limits
+from raylite.policies.query import Statement, Value
+from raylite.router.client.parameters import with_rows
+from raylite.router.dbapi import errors
+from raylite.router.dbapi.parameters import Parameters, bound
+
+_ROW_NUMBER: Final = re.compile(r"\Arow (\d+): ")
+_DECODER: Final = msgspec.msgpack.Decoder(Statement)
+
+
+def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]) -> Iterator[Statement]:
+    """Yield the statement with each chunk of validated rows.
+
+    Args:
+        sql: The statement.
+        rows: The parameters of each run.
+        is_waited_for: Returns whether a transaction is open. The rows of a slow iterator are then sent as they come,
+            so that the transaction is not rolled back as idle.
+    """
+    chunk: list[tuple[Value, ...]] = []
+    done, size, due = 0, 0, boottime() + limits.MANY_CHUNK_SECONDS
+    is_slow = not isinstance(rows, list | tuple)
+    for parameters in rows:
+        try:
+            row = bound(sql, parameters)
+        except own.Error as error:
+            errors.refuse(error)
+        chunk.append(row)
+        size += _size_bytes(row)
+        is_full = size >= limits.MANY_CHUNK_BYTES or len(chunk) >= limits.MANY_ROWS
+        if is_full or (is_slow and is_waited_for() and boottime() >= due):
+            yield _validated(sql, chunk, done)
+            chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.MANY_CHUNK_SECONDS
+    if chunk:
+        yield _validated(sql, chunk, done)
+
+
+@contextmanager
+def read_ahead(
+    statements: Iterator[Statement], *, to_end: bool
+) -> Generator[tuple[Iterator[Statement], bool]]:
+    """Yield the same chunks, and whether there are several.
+
+    With `to_end`, all chunks are produced first and kept in a temporary file. A slow iterator then does not run
+    inside the transaction that the chunks need, where it would block other writers and reach the time limit.
+    """
+    head = [*islice(statements, 2)]
+    if len(head) < 2 or not to_end:
+        yield chain(head, statements), len(head) > 1
+        return
+    with _disk_errors():
+        file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed below
+    with file:
+        sizes: list[int] = []
+        for statement in statements:
+            data = memoryview(msgspec.msgpack.encode(statement))
+            sizes.append(len(data))
+            with _disk_errors():
+                while data:
+                    data = data[file.write(data) :]
+        file.seek(0)
+
+        def stored() -> Iterator[Statement]:
+            for size in sizes:
+                with _disk_errors():
+                    encoded = file.read(size)
+                yield _DECODER.decode(encoded)
+
+        yield chain(head, stored()), True
+
+
+@contextmanager
+def counting_from(done: int) -> Generator[None]:
+    """Make the row number in an error count from the start of all parameters, and not of its chunk."""
+    try:
+        yield
+    except errors.Error as error:
+        error.message = _ROW_NUMBER.sub(lambda found: f"row {done + int(found[1])}: ", error.message)
+        error.args = (error.message, *error.args[1:])
+        raise
+
+
+def _validated(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
+    with counting_from(done), errors.translating():
+        return with_rows(sql, chunk)
+
+
+def _size_bytes(row: tuple[Value, ...]) -> int:
+    try:
+        return row_bytes(row)
+    except UnicodeEncodeError:  # validation reports it
+        return 0
+
+
+@contextmanager
+def _disk_errors() -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise errors.OperationalError(
+            f"executemany() cannot keep its parameters in a temporary file: {describe_cause(error)}. "
+            "Set TMPDIR to a directory with free space, or pass fewer rows in each call"
+        ) from error

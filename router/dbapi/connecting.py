@@ -1,0 +1,75 @@
+"""Opens DB-API connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+from raylite.router.client import api
+from raylite.router.client.sync import Database
+from raylite.router.dbapi import errors
+from raylite.router.dbapi.connection import (
+    DEFAULT_TIMEOUT,
+    LEGACY_TRANSACTION_CONTROL,
+    Connection,
+    timeout_of,
+)
+from raylite.router.dbapi.seen import Seen
+
+
+def connect(
+    name: str | Database,
+    *,
+    region: str | None = None,
+    create: bool = False,
+    placement: str = "auto",
+    consistency: str = FIRST_UNCONSTRAINED,
+    timeout: float = DEFAULT_TIMEOUT,
+    seen: Seen | None = None,
+    isolation_level: str | None = "",
+    autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
+    factory: Callable[..., Connection] = Connection,
+) -> Connection:
+    """Open a DB-API connection to a database.
+
+    If this process is not yet connected to raylite, `connect` calls `raylite.init` automatically.
+
+    Args:
+        name: The database's name, or a `raylite.Database` handle.
+        region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
+        create: Whether to create the database if it does not exist.
+        placement: Where a new database runs, as for `raylite.connect`.
+        consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
+            `Database.with_session`.
+        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
+            `query_seconds` setting.
+        seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
+        isolation_level: The initial value of `Connection.isolation_level`.
+        autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
+        factory: A subclass of `Connection` to instantiate.
+
+    Raises:
+        OperationalError: The database does not exist, or raylite did not respond.
+        ProgrammingError: `name`, `region`, `placement` or `consistency` is invalid.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        connection = dbapi.connect("shop")
+        with connection:  # commits at the end of the block
+            connection.execute("INSERT INTO orders (customer, qty) VALUES (?, ?)", ("linus", 2))
+        assert connection.execute("SELECT count(*) FROM orders").fetchone() == (3,)
+        connection.close()
+        ```
+    """
+    with errors.translating():
+        database = (
+            api.connect(name, create=create, region=region, placement=placement)
+            if isinstance(name, str)
+            else name
+        )
+        session = database.with_session(consistency)
+        made = factory(session, timeout_of(session, timeout), seen, isolation_level, autocommit)
+    made.is_current = consistency == FIRST_PRIMARY
+    return made

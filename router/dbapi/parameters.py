@@ -1,0 +1,74 @@
+"""Converts the parameters of DB-API calls to SQLite values."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from raylite.policies import limits
+from raylite.policies.query import Value
+from raylite.policies.sql_tokens import TokenKind, tokens_of
+from raylite.router.client.parameters import Bindable, values
+from raylite.router.dbapi import errors
+
+Parameters = Sequence[Any] | Mapping[str, Any]
+"""Values for `?`, or by name for `:name`, `@name` and `$name`."""
+_PLAIN: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
+_SQLITE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
+
+
+def bound(sql: str, parameters: object) -> tuple[Value, ...]:
+    """Return the values in order. Raise `ProgrammingError` if a value is missing.
+
+    A mapping supplies the values of named parameters. Other types than SQLite's go through the adapters that are
+    registered with `sqlite3`, which include adapters for dates.
+    """
+    if parameters.__class__ is tuple and _SQLITE_TYPES.issuperset(map(type, cast("tuple[Any]", parameters))):
+        return cast("tuple[Value, ...]", parameters)
+    if isinstance(parameters, Mapping):
+        return bound("", _by_name(sql, cast("Mapping[str, Any]", parameters)))
+    if isinstance(parameters, str | bytes) or not hasattr(parameters, "__getitem__"):
+        kind = type(parameters).__name__
+        raise errors.ProgrammingError(f"parameters are unsupported type: {kind}. Nothing was run")
+    return values(
+        [one if type(one) in _PLAIN else _adapted(one) for one in cast("Iterable[Any]", parameters)]
+    )
+
+
+def without_values(sql: str) -> list[None]:
+    """Return a NULL for each parameter of the statement."""
+    numbers: dict[str, int] = {}
+    count = 0
+    for _, text, _ in tokens_of(sql, TokenKind.PARAMETER):
+        if text == "?":
+            count += 1
+        elif text.startswith("?"):
+            count = max(count, min(int(text[1:10]), limits.PARAMETERS + 1))
+        else:
+            count = max(count, numbers.setdefault(text, count + 1))
+    return [None] * count
+
+
+def _by_name(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
+    """Return the values in the order in which their names first appear, which is how SQLite numbers them."""
+    found: dict[str, Any] = {}
+    for _, name, _ in tokens_of(sql, TokenKind.PARAMETER):
+        if name.startswith("?"):
+            raise errors.ProgrammingError(
+                f"Binding {len(found) + 1} ('{name}') has no name, but you supplied a dictionary. Nothing was run"
+            )
+        if name not in found:
+            try:
+                found[name] = parameters[name[1:]]
+            except KeyError:
+                missing = f"You did not supply a value for binding parameter {name}. Nothing was run"
+                raise errors.ProgrammingError(missing) from None
+    return list(found.values())
+
+
+def _adapted(value: Any) -> Bindable:
+    with suppress(sqlite3.ProgrammingError):  # `values` then rejects it, with its position
+        value = sqlite3.adapt(value, sqlite3.PrepareProtocol)
+    return cast("Bindable", value)

@@ -1,0 +1,105 @@
+"""The PRAGMAs that a DB-API connection handles itself, because it shares the server's SQLite connections."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.actors.sqlite.pragmas import (
+    DEFER_FOREIGN_KEYS,
+    FOREIGN_KEYS,
+    Pragma,
+    is_on,
+    parse_pragma,
+)
+from raylite.policies.query import Rows, StatementMeta, Value
+from raylite.policies.sql_tokens import first_word
+from raylite.router.dbapi import errors
+
+_FIXED: Final[dict[str, Value]] = {
+    "journal_mode": "wal",
+    "synchronous": 2,
+    "read_uncommitted": 0,
+    "locking_mode": "normal",
+    "wal_autocheckpoint": 0,
+    "cache_size": -2000,
+    "temp_store": 0,
+    "mmap_size": 0,
+}
+"""The values of the settings that raylite controls. Setting one of them changes nothing."""
+_RETURN_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
+_SWITCHES: Final = (
+    "recursive_triggers",
+    "legacy_alter_table",
+    "ignore_check_constraints",
+    DEFER_FOREIGN_KEYS,
+)
+"""Settings that are off by default."""
+_NO_WORK: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
+
+
+class Settings:
+    """The PRAGMA settings of one connection.
+
+    Attributes:
+        changed: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+        matches_case: Whether `case_sensitive_like` is on.
+    """
+
+    def __init__(self) -> None:
+        self.changed: dict[str, str] = {}
+        self.matches_case = False
+
+    def run(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
+        """Apply a PRAGMA and return its result. Return None if the server must run it."""
+        name, value = pragma
+        if name == "case_sensitive_like":
+            self.matches_case = is_on(value or "off")
+            return local_result()
+        if name == "database_list":  # the server's path is of no use to a client
+            return Rows(("seq", "name", "file"), [(0, "main", "")], _NO_WORK)
+        if name == FOREIGN_KEYS:
+            if value is None:
+                return local_result(name, int(name not in self.changed))
+            if not in_transaction:  # SQLite ignores it in a transaction
+                self._set(name, "" if is_on(value) else f"PRAGMA {name}=OFF")
+            return local_result()
+        if name in _SWITCHES:
+            if value is None:
+                return local_result(name, int(name in self.changed))
+            self._set(name, f"PRAGMA {name} = ON" if is_on(value) else "")
+            return None if in_transaction else local_result()
+        if name not in _FIXED:
+            return None
+        return (
+            local_result(name, _FIXED[name]) if value is None or name in _RETURN_NEW_VALUE else local_result()
+        )
+
+    def check_batched(self, sql: str) -> None:
+        """Raise `NotSupportedError` if the statement would have to turn foreign keys off inside a batch."""
+        name, value = pragma_of(sql) or ("", None)
+        if name == FOREIGN_KEYS and value is not None and not is_on(value) and name not in self.changed:
+            raise errors.NotSupportedError(
+                "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
+                "Run it with execute() first, outside a transaction"
+            )
+
+    def end_transaction(self) -> None:
+        """Reset the setting that SQLite resets at the end of a transaction."""
+        self.changed.pop(DEFER_FOREIGN_KEYS, None)
+
+    def _set(self, name: str, sql: str) -> None:
+        """Start each transaction with this statement, or with none for this name if `sql` is empty."""
+        changed = {**self.changed, name: sql}
+        names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
+        self.changed = {one: changed[one] for one in names if changed[one]}
+
+
+def pragma_of(sql: str) -> Pragma | None:
+    """Parse a PRAGMA. Return None for any other statement. SQLite applies a setting even under EXPLAIN."""
+    return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
+
+
+def local_result(name: str = "", value: Value = None) -> Rows:
+    """Return the result of a statement that sent no request: one named value, or no rows."""
+    rows: list[tuple[Value, ...]] = [(value,)] if name else []
+    return Rows((name,) if name else (), rows, _NO_WORK)

@@ -1,0 +1,38 @@
+"""A bookmark that several DB-API connections share."""
+
+from __future__ import annotations
+
+import threading
+
+
+class Seen:
+    """A bookmark that several connections share, so that each connection sees what the others have read and written.
+
+    Pass the same `Seen` object to `connect` for each connection to one database. The object is thread-safe.
+
+    Attributes:
+        bookmark: The newest bookmark that any of the connections has seen, or `""`.
+        unsure: The number of writes that raised `OutcomeUnknown`. After each such write, every connection sends its
+            next query to the primary.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        seen = dbapi.Seen()
+        writer = dbapi.connect("shop", seen=seen, autocommit=True)
+        reader = dbapi.connect("shop", seen=seen)
+        writer.execute("DELETE FROM orders")
+        assert reader.execute("SELECT * FROM orders").fetchall() == []
+        ```
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a signal's handler may use another connection in the middle
+        self.bookmark = ""
+        self.unsure = 0
+
+    def note(self, bookmark: str) -> None:
+        """Internal: record that a connection has seen this bookmark."""
+        with self._lock:
+            self.bookmark = max(self.bookmark, bookmark)
