@@ -20,6 +20,9 @@ from raylite.policies.errors import ConstraintError
 from raylite.policies.sql_tokens import quoted
 
 _INSERTS: Final = ("INSERT", "REPLACE")
+_WRITES: Final = frozenset(
+    (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
+)
 _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
 _REFERENCES: Final = """
     SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
@@ -87,7 +90,7 @@ class FileForeignKeys:
 
     def note(self, action: int, first: str | None, second: str | None) -> None:
         """Record an action that SQLite compiles, including those of triggers and foreign keys."""
-        if action in (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE):
+        if action in _WRITES:
             self._changed_tables.add((first or "").lower())
             self._only_inserts &= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_DROP_TABLE:
