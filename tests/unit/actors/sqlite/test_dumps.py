@@ -62,6 +62,9 @@ def test_virtual_table_is_restored_for_every_connection(loading, tmp_path, layou
             is None
         )
         assert reader.execute(query, 10.0).results[0].rows == [(7,)]
+        version = loading.rows("PRAGMA schema_version")
+        assert loading.load(virtual_table_row("v", "CREATE VIRTUAL TABLE v USING fts5vocab(f, row)")) is None
+        assert loading.rows("PRAGMA schema_version") > version
     assert loading.load("INSERT INTO f VALUES ('fox')") is None
     assert loading.rows("SELECT rowid FROM f('fox')") == [(7,), (8,)]
     assert "may not be modified" in str(loading.load("DELETE FROM f_data"))
@@ -97,6 +100,11 @@ def test_file_cannot_edit_the_schema_table(loading):
     assert isinstance(loading.load(restored, refusal=NoQuorum("test", 1, 3)), NoQuorum)
     assert len(loading.commits) == 1
     assert loading.load(FULL_TEXT) is None
+
+
+def test_schema_row_of_anything_else_is_refused_before_it_is_written(loading):
+    for sql in ("CREATE VIEW u AS SELECT 1", "CREATE VIRTUAL TABLE u USING dbstat; SELECT 1"):
+        assert isinstance(loading.load(virtual_table_row("u", sql)), NotAllowed)
 
 
 def test_dump_restores_the_tables_that_sqlite_maintains(loading):
