@@ -44,6 +44,7 @@ class SessionAsker:
         state: What the session has seen. Its bookmark never moves back.
         doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
         recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
+        abandoned: The reply to the latest query whose caller was cancelled. It shows whether that query took effect.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class SessionAsker:
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
+        self.abandoned: asyncio.Future[Reply] | None = None
         self._lock = SessionLock(router.name)
         self._foreign: BookmarkError | None = None
         self._seeing = threading.Lock()
@@ -134,6 +136,7 @@ class SessionAsker:
             if request.query.key and not request.reply.done():
                 self.lose(request.query)
             request.cancel()
+            self.abandoned = request.reply
             raise
         if self._foreign is not None:
             raise self._foreign
