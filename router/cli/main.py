@@ -18,6 +18,7 @@ from raylite.router.cli.commands.lifecycle import demo, down, up
 from raylite.router.cli.commands.migrations import migrations
 from raylite.router.cli.commands.monitoring import cancel, insights, queries, status, top, ui
 from raylite.router.cli.commands.repair import rebalance, recover, replace_follower, resolve
+from raylite.router.cli.commands.shell import shell
 from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_
@@ -25,7 +26,7 @@ from raylite.router.cli.help import Group
 
 SECTIONS: Final = {
     "Start and stop": (up, down, demo),
-    "Databases": (create, list_, info, execute, migrations, placement, delete, undelete),
+    "Databases": (create, list_, info, shell, execute, migrations, placement, delete, undelete),
     "Import and export": (import_, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify),
     "Monitoring": (status, top, ui, queries, cancel, insights),

@@ -14,9 +14,11 @@ def _already_joined(data_dir):
     yield CliSession()
 
 
-def cli(*arguments, status=0):
+def cli(*arguments, status=0, stdin=None):
     with patch.object(CliSession, "joined", _already_joined):
-        result = CliRunner().invoke(main, [str(word) for word in arguments], catch_exceptions=False)
+        result = CliRunner().invoke(
+            main, [str(word) for word in arguments], input=stdin, catch_exceptions=False
+        )
     assert result.exit_code == status, result.output
     return result
 

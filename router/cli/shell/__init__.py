@@ -1,0 +1,1 @@
+"""`raylite shell`: an interactive SQL shell that also runs scripts."""

@@ -1,0 +1,158 @@
+"""Completion of keywords, tables, columns and dot commands."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Final
+
+import apsw
+from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
+from prompt_toolkit.document import Document
+
+from raylite.policies.errors import Error
+from raylite.policies.sql_tokens import Token, TokenKind, tokens
+from raylite.router.cli.escaping import escape
+from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
+from raylite.router.client.sync import Database
+
+LOOKUP_SECONDS: Final = 5.0
+LOOKUP_NAMES: Final = 10_000
+LOOKUP_TABLES: Final = 16
+"""The number of tables in a statement whose columns are offered."""
+
+_BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "VIEW", "REFERENCES"})
+_FIRST_KEYWORDS: Final = (
+    "ALTER", "ANALYZE", "BEGIN", "COMMIT", "CREATE", "DELETE", "DROP", "END", "EXPLAIN", "INSERT", "PRAGMA", "REINDEX",
+    "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
+)  # fmt: skip
+_NAMES: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
+_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') ORDER BY name"
+_COLUMNS: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
+_ALL_COLUMNS: Final = """
+    SELECT DISTINCT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
+    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND c.hidden != 1 ORDER BY 1
+"""
+
+
+class ShellCompleter(Completer):
+    """Looks names up at each Tab, so they are never stale.
+
+    The lookups run outside the shell's transaction, so that Tab does not extend the time for which writers wait.
+    """
+
+    def __init__(self, database: Callable[[], Database]) -> None:
+        self._database = database
+
+    def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
+        """Yield the completions of the word before the cursor."""
+        line = document.current_line_before_cursor.lstrip()
+        if document.text.lstrip().startswith(".") and line.startswith("."):
+            return self._dot_command(line, complete_event)
+        return self._sql(document.text, document.cursor_position)
+
+    def _dot_command(self, line: str, event: CompleteEvent) -> Iterator[Completion]:
+        name, *arguments = re.split(r"\s+", line)
+        if not arguments:
+            for command in COMMANDS.values():
+                if command.name.startswith(name):
+                    yield Completion(command.name, -len(name), display_meta=command.summary)
+            return
+        try:
+            operands = find_command(name).operands
+        except Error:
+            return
+        word, position = arguments[-1], sum(not one.startswith("--") for one in arguments[:-1])
+        operand = operands[position] if position < len(operands) else ()
+        if operand is Operand.FILE:
+            yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
+        elif operand is Operand.TABLE:
+            yield from _names(self._lookup(_TABLES), word, "table")
+        else:
+            yield from (Completion(one, -len(word)) for one in operand if one.startswith(word))
+
+    def _sql(self, sql: str, cursor: int) -> Iterator[Completion]:
+        last = next((one for one in tokens(sql, comments=True) if one.start < cursor <= one.end), None)
+        if last is not None and last.kind not in (*_NAMES, TokenKind.SYMBOL):
+            return
+        start = last.start if last is not None and last.kind in _NAMES else cursor
+        word, statement = sql[start:cursor], _statement_at(sql, start)
+        before = [one.text for one in statement if one.start < start]
+        if not before:
+            yield from _keywords(_FIRST_KEYWORDS, word)
+            return
+        tables = self._lookup(_TABLES)
+        used = _used_tables([one for one in statement if one.start != start], tables)
+        if before[-1].upper() in _BEFORE_TABLE or "".join(before[-2:]).lower() == "main.":
+            yield from _names(tables, word, "table")
+        elif before[-1] == ".":
+            if table := used.get(_unquoted("".join(before[-2:-1])).lower()):
+                yield from _names(self._lookup(_COLUMNS, table), word, "column")
+        else:
+            named = list(dict.fromkeys(used.values()))[:LOOKUP_TABLES]
+            columns = [name for table in named for name in self._lookup(_COLUMNS, table)]
+            yield from _names(dict.fromkeys(columns) if named else self._lookup(_ALL_COLUMNS), word, "column")
+            if word:
+                yield from _names(tables, word, "table")
+                yield from _keywords(sorted(apsw.keywords), word)
+
+    def _lookup(self, sql: str, *parameters: str) -> list[str]:
+        """Return the names that a query finds. A failure must not disturb typing, so it gives no names."""
+        try:
+            statement = self._database().prepare(f"{sql} LIMIT {LOOKUP_NAMES}").bind(*parameters)
+            return [str(name) for (name,) in statement.raw(timeout=LOOKUP_SECONDS)]
+        except Error:
+            return []
+
+
+def _statement_at(sql: str, offset: int) -> list[Token]:
+    """Return the tokens between the semicolons around the offset."""
+    found: list[Token] = []
+    for token in tokens(sql):
+        if token.text != ";":
+            found.append(token)
+        elif token.start < offset:
+            found.clear()
+        else:
+            break
+    return found
+
+
+def _used_tables(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
+    """Return the tables that a statement names, by their lower-case names and aliases."""
+    known = {table.lower(): table for table in tables}
+    words = [_unquoted(one.text).lower() if one.kind in _NAMES else "" for one in statement]
+    used: dict[str, str] = {}
+    for word, following in pairwise([*(word for word in words if word != "as"), ""]):
+        if word and word in known:
+            used.setdefault(word, known[word])
+            if following and following.upper() not in apsw.keywords:
+                used[following] = known[word]
+    return used
+
+
+def _names(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
+    prefix = _unquoted(word).lower()
+    for name in names:
+        if name.lower().startswith(prefix):
+            yield Completion(_quoted(name), -len(word), display=escape(name), display_meta=kind)
+
+
+def _keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:
+    for keyword in keywords:
+        if keyword.startswith(word.upper()):
+            yield Completion(
+                keyword.lower() if word.islower() else keyword, -len(word), display_meta="keyword"
+            )
+
+
+def _unquoted(name: str) -> str:
+    """Return a name without its quotes. The closing quote may be missing."""
+    closing = {'"': '"', "`": "`", "[": "]"}.get(name[:1])
+    return name if closing is None else name[1:].removesuffix(closing).replace(closing * 2, closing)
+
+
+def _quoted(name: str) -> str:
+    is_bare = name.isidentifier() and name.upper() not in apsw.keywords
+    return name if is_bare else '"' + name.replace('"', '""') + '"'

@@ -1,0 +1,166 @@
+"""The shell's connection to one database: its statements, the state of its transaction, and cancellation."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Final, cast
+
+from raylite.actors.machine import boottime
+from raylite.actors.stream.codec import from_failure
+from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
+from raylite.policies.query import Answer, Value
+from raylite.policies.session import ALWAYS_PRIMARY
+from raylite.policies.sql_tokens import main_keyword
+from raylite.router.client.session_order import SessionAsker
+from raylite.router.client.sync import Database
+from raylite.router.dbapi import errors as dbapi_errors
+from raylite.router.dbapi.connection import Connection
+from raylite.router.dbapi.cursor import Cursor
+
+_NEVER_WRITE: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})
+_COMMITS: Final = frozenset({"COMMIT", "END", "RELEASE"})
+
+
+class TransactionState(enum.Enum):
+    """Whether statements are committed one by one, belong to a transaction, or fail until ROLLBACK."""
+
+    NONE = enum.auto()
+    OPEN = enum.auto()
+    LOST = enum.auto()
+
+
+class Interruption(enum.Enum):
+    """What became of the command that Ctrl-C interrupted. Each value is the message for the user."""
+
+    CANCELLED = "Cancelled."
+    ROLLED_BACK = "Cancelled. The statement changed nothing."
+    COMMITTED = "The statement finished before it could be cancelled. Its changes were committed."
+    FINISHED = "The statement had already finished. Only its output was cancelled."
+    UNKNOWN = "Interrupted. The write may or may not have been committed. Check before you run it again."
+
+
+class ShellConnection:
+    """A DB-API connection in which only BEGIN or SAVEPOINT starts a transaction, as in the `sqlite3` shell.
+
+    After raylite has rolled a transaction back, every statement fails until the user ends the transaction. Otherwise
+    the remaining statements of a pasted transaction would be committed one by one.
+
+    Attributes:
+        database: The database.
+        lost: Why raylite rolled back the transaction that the user has not ended yet, if it is known.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        session = database.with_session(ALWAYS_PRIMARY)
+        self._asker = cast("SessionAsker", session._asker)
+        self._connection = Connection(session, isolation_level=None)
+        self.lost: TransactionLost | None = None
+        self._began: float | None = None
+        self._idle_since = 0.0
+        self._interruption = Interruption.CANCELLED
+
+    @property
+    def state(self) -> TransactionState:
+        """The state of the transaction. An expired transaction is lost even if the primary has not said so yet."""
+        if self._began is None:
+            return TransactionState.NONE
+        return TransactionState.LOST if self.lost or self.seconds_left <= 0 else TransactionState.OPEN
+
+    @property
+    def seconds_left(self) -> float:
+        """The time until the primary rolls the open transaction back, if no further statement runs."""
+        config = self._asker.config
+        idle_until = self._idle_since + config.transaction_idle_seconds
+        return min(idle_until, (self._began or 0.0) + config.transaction_seconds) - boottime()
+
+    @property
+    def timeout(self) -> float:
+        """The time limit for each statement, in seconds."""
+        return self._connection.timeout
+
+    @timeout.setter
+    def timeout(self, seconds: float) -> None:
+        self._connection.timeout = min(max(seconds, 1.0), self._asker.config.max_query_seconds)
+
+    @contextmanager
+    def execute(self, sql: str, parameters: Sequence[Value] = ()) -> Generator[Cursor]:
+        """Run a statement and yield its cursor. Failures, also while fetching, raise raylite's own errors."""
+        keyword = main_keyword(sql)
+        if (lost := self.lost) is not None and keyword != "ROLLBACK":
+            if keyword in ("COMMIT", "END"):
+                self.roll_back()
+            raise lost.with_traceback(None)
+        commits = keyword in _COMMITS if self._began is not None else keyword not in _NEVER_WRITE
+        try:
+            with self._connection.cursor() as cursor:
+                with self.if_interrupted(Interruption.UNKNOWN) if commits else nullcontext():
+                    cursor.execute(sql, parameters)
+                with nullcontext() if keyword in _NEVER_WRITE else self.if_interrupted(Interruption.FINISHED):
+                    yield cursor
+        except dbapi_errors.Error as error:
+            cause = error.__cause__ if isinstance(error.__cause__, Error) else StatementError(error.message)
+            if isinstance(cause, TransactionLost):
+                self.lost = cause
+            elif isinstance(cause, ConstraintError) and keyword in _COMMITS:  # SQLite would keep it open
+                self.lost = TransactionLost(self.database.name, "the commit violated a deferred constraint")
+            raise cause from None
+        finally:
+            self._track_transaction()
+
+    def rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
+        """Return all rows of a small query."""
+        with self.execute(sql, parameters) as cursor:
+            return cursor.fetchall()
+
+    @contextmanager
+    def if_interrupted(self, outcome: Interruption) -> Generator[None]:
+        """Tell `await_cancellation` what Ctrl-C inside the block means."""
+        self._asker.abandoned = None
+        try:
+            yield
+        except KeyboardInterrupt:
+            self._interruption = outcome
+            raise
+
+    def check_transaction(self) -> None:
+        """Find out whether the transaction has survived an error."""
+        if self._began is not None and self.lost is None:
+            with suppress(Error):
+                self.rows("SELECT 1")
+
+    def await_cancellation(self) -> Interruption:
+        """After Ctrl-C, wait until the server has stopped the statement. A second Ctrl-C ends the wait."""
+        outcome, self._interruption = self._interruption, Interruption.CANCELLED
+        try:
+            with suppress(Error):
+                self.rows("SELECT 1")  # a session's next query waits for the outcome of the previous one
+        except KeyboardInterrupt:
+            return outcome
+        return self._outcome_of_write() if outcome is Interruption.UNKNOWN else outcome
+
+    def _outcome_of_write(self) -> Interruption:
+        reply = self._asker.abandoned
+        if reply is None or not reply.done() or reply.cancelled():
+            return Interruption.UNKNOWN
+        failure = reply.exception()
+        if failure is None:
+            if isinstance(answer := reply.result().answer, Answer):
+                return Interruption.COMMITTED
+            failure = from_failure(answer)
+        is_known = isinstance(failure, Error) and not failure.may_have_applied
+        return Interruption.ROLLED_BACK if is_known else Interruption.UNKNOWN
+
+    def roll_back(self) -> None:
+        """End any transaction."""
+        self._connection.rollback()
+        self._track_transaction()
+
+    def _track_transaction(self) -> None:
+        self._idle_since = boottime()
+        if not self._connection.in_transaction:
+            self._began = self.lost = None
+        elif self._began is None:
+            self._began = self._idle_since

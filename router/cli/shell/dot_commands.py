@@ -1,0 +1,389 @@
+"""The shell's own commands, which follow those of the `sqlite3` shell."""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import io
+import os
+import shlex
+import tempfile
+import textwrap
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from itertools import zip_longest
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from rich.cells import cell_len
+
+from raylite.policies import limits
+from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.sql_tokens import statement_end
+from raylite.router.cli.escaping import escape
+from raylite.router.cli.progress import moving
+from raylite.router.cli.rendering import MODES
+from raylite.router.cli.shell import printer
+from raylite.router.cli.shell.connection import Interruption, ShellConnection, TransactionState
+from raylite.router.cli.shell.script import read_lines
+from raylite.router.cli.wording import counted
+from raylite.router.client import api
+from raylite.router.client.sync import Database
+from raylite.router.transfer.input_files import read_utf8
+
+if TYPE_CHECKING:
+    from raylite.router.cli.shell.interpreter import Interpreter
+
+F = TypeVar("F", bound=Callable[..., None])
+
+_WIDTH: Final = 80
+_ON: Final = ("on", "yes", "true", "1")
+_OFF: Final = ("off", "no", "false", "0")
+_SWITCH: Final = ("on", "off")
+_SQLITE_MODES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
+_IS_USERS: Final = "name NOT LIKE 'sqlite~_%' ESCAPE '~'"
+
+
+class Operand(enum.Enum):
+    """A kind of argument that Tab completes."""
+
+    FILE = enum.auto()
+    TABLE = enum.auto()
+
+
+@dataclass(frozen=True)
+class DotCommand:
+    """A command. Its function takes the shell and the arguments, and the function's docstring is the help.
+
+    Attributes:
+        operands: For each argument, its kind or its possible values.
+    """
+
+    name: str
+    usage: str
+    function: Callable[..., None]
+    operands: Sequence[Operand | Sequence[str]]
+
+    @property
+    def description(self) -> str:
+        """The text for `.help NAME`."""
+        return inspect.getdoc(self.function) or ""
+
+    @property
+    def summary(self) -> str:
+        """The first line of the description."""
+        return self.description.partition("\n")[0]
+
+
+COMMANDS: Final[dict[str, DotCommand]] = {}
+_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
+
+
+def find_command(name: str) -> DotCommand:
+    """Return the command with this name or unique prefix. Raise `ParameterError` if there is none."""
+    if found := COMMANDS.get(_ALIASES.get(name, name)):
+        return found
+    matches = sorted({_ALIASES.get(one, one) for one in (*COMMANDS, *_ALIASES) if one.startswith(name)})
+    if len(matches) == 1:
+        return COMMANDS[matches[0]]
+    similar = matches if name != "." and matches else get_close_matches(name, COMMANDS, 1, 0.7)
+    advice = f"Did you mean {' or '.join(similar)}?" if similar else "Enter .help for a list of commands."
+    raise ParameterError(f"unknown command {name}", advice)
+
+
+def run(shell: Interpreter, line: str) -> None:
+    """Run a line that starts with a dot. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
+    try:
+        name, *arguments = shlex.split(line.removesuffix(";"))
+    except ValueError:
+        raise ParameterError("the command has an unclosed quote or ends in a backslash") from None
+    command = find_command(name)
+    try:
+        if "\0" in line:
+            raise TypeError
+        inspect.signature(command.function).bind(shell, *arguments)
+    except TypeError:
+        raise _wrong_arguments(command.name) from None
+    command.function(shell, *arguments)
+
+
+def _command(usage: str, *operands: Operand | Sequence[str]) -> Callable[[F], F]:
+    def register(function: F) -> F:
+        name = usage.split(maxsplit=1)[0]
+        COMMANDS[name] = DotCommand(name, usage, function, operands)
+        return function
+
+    return register
+
+
+def _wrong_arguments(name: str) -> ParameterError:
+    return ParameterError(f"invalid arguments for {name}", f"Usage: {COMMANDS[name].usage}")
+
+
+# The schema
+
+
+@_command(".tables [PATTERN]", Operand.TABLE)
+def _tables(shell: Interpreter, pattern: str = "%") -> None:
+    """List the tables and views.
+
+    PATTERN is a LIKE pattern, such as order%.
+    """
+    sql = f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {_IS_USERS} AND name LIKE ?"
+    _list_names(shell, [str(name) for (name,) in shell.connection.rows(f"{sql} ORDER BY name", pattern)])
+
+
+@_command(".schema [PATTERN]", Operand.TABLE)
+def _schema(shell: Interpreter, pattern: str = "%") -> None:
+    """Show the CREATE statements.
+
+    PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
+    """
+    sql = f"SELECT sql FROM sqlite_schema WHERE {_IS_USERS} AND (tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
+    for text in [str(row[0]) for row in shell.connection.rows(sql, pattern)]:
+        # The stored text of a view can end in a comment, which would hide the semicolon.
+        ended = (f"{text}{end}" for end in (";", "\n;", "*/;"))
+        shell.output.text(f"{next((one for one in ended if statement_end(one)), text)}\n")
+
+
+@_command(".indexes [PATTERN]", Operand.TABLE)
+def _indexes(shell: Interpreter, pattern: str = "%") -> None:
+    """List the indexes.
+
+    PATTERN is a LIKE pattern for the names of their tables.
+    """
+    sql = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name LIKE ? ORDER BY name"
+    _list_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
+
+
+@_command(".databases")
+def _databases(shell: Interpreter) -> None:
+    """List the databases."""
+    _list_names(shell, api.list_databases())
+
+
+@_command(".open NAME")
+def _open(shell: Interpreter, name: str) -> None:
+    """Switch to another database."""
+    _outside_transaction(shell, ".open")
+    previous = shell.connection
+    shell.connection = ShellConnection(api.connect(name))
+    shell.connection.timeout = previous.timeout
+
+
+def _list_names(shell: Interpreter, names: Sequence[str]) -> None:
+    """Print names in columns for a terminal, and one on each line otherwise."""
+    shown = [escape(name) for name in names]
+    width = max(map(cell_len, shown), default=0) + 2
+    columns = max(1, _WIDTH // width) if shell.output.is_terminal else 1
+    height = max(1, -(-len(shown) // columns))
+    rows = zip_longest(*(shown[top : top + height] for top in range(0, len(shown), height)), fillvalue="")
+    lines = ("".join(name + " " * (width - cell_len(name)) for name in row).rstrip() for row in rows)
+    shell.output.text("".join(f"{line}\n" for line in lines))
+
+
+# Files
+
+
+@_command(".read FILE", Operand.FILE)
+def _read(shell: Interpreter, file: str) -> None:
+    """Run the SQL and dot commands in a file.
+
+    The statements run as if you had typed them. To apply a dump, use .import, which is atomic and much faster.
+    """
+    script = read_utf8(_path(file), limits.SCRIPT_BYTES)
+    shell.run_script(read_lines(io.BytesIO(script)), file)
+
+
+@_command(".import FILE [TABLE]", Operand.FILE, Operand.TABLE)
+def _import(shell: Interpreter, *arguments: str) -> None:
+    """Import a dump, or load a data file into TABLE.
+
+    Without TABLE, the file is an SQL dump or a SQLite file. With TABLE, it is CSV, TSV, JSON, JSON Lines or Parquet,
+    and the table is created if it does not exist. Either the whole file is applied or none of it.
+
+    With TABLE, the option --csv reads the file as CSV whatever its name is, and --no-header reads its first row as
+    data. The command `raylite import` has more options.
+    """
+    operands = [one for one in arguments if one not in ("--csv", "--no-header")]
+    has_options = len(operands) < len(arguments)
+    if len(operands) not in ((2,) if has_options else (1, 2)) or any(one.startswith("-") for one in operands):
+        raise _wrong_arguments(".import")
+    database, path = _outside_transaction(shell, ".import"), _path(operands[0])
+    notes: Sequence[str] = ()
+    with shell.connection.if_interrupted(Interruption.UNKNOWN), moving("Importing") as progress:
+        if len(operands) == 1:
+            imported = database.import_file(path, progress=progress)
+            done = f"{counted(imported.changes, 'row')} changed"
+        else:
+            kind = "csv" if "--csv" in arguments else None
+            header = "--no-header" not in arguments
+            loaded = database.load(operands[1], path, kind=kind, header=header, progress=progress)
+            notes, done = loaded.notes, f"{counted(loaded.rows, 'row')} loaded into {loaded.table}"
+    for remark in notes:
+        printer.warn(remark)
+    if shell.shows_counts:
+        printer.note(f"({done})")
+
+
+@_command(".dump [TABLE]...", Operand.TABLE)
+def _dump(shell: Interpreter, *tables: str) -> None:
+    """Print the database or some tables as SQL."""
+    database = _outside_transaction(shell, ".dump")
+    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+        path = Path(folder, "dump.sql")
+        with moving(f"Exporting {database.name}") as progress:
+            database.export(path, tables=tables, progress=progress)
+        with path.open(encoding="utf-8", newline="") as dump:
+            while lines := dump.readlines(1 << 16):
+                shell.output.text("".join(lines))
+
+
+@_command(".backup FILE", Operand.FILE)
+def _backup(shell: Interpreter, file: str) -> None:
+    """Save the database as a SQLite file."""
+    database = _outside_transaction(shell, ".backup")
+    with moving(f"Exporting {database.name}") as progress:
+        database.export(_path(file), kind="sqlite", progress=progress)
+
+
+@_command(".output [FILE]", Operand.FILE)
+def _output(shell: Interpreter, file: str = "stdout") -> None:
+    """Write results to a file, or stop doing so.
+
+    An existing file is overwritten. Without FILE, results go to standard output again.
+    """
+    shell.output.redirect(None if file == "stdout" else _path(file))
+
+
+@_command(".once FILE", Operand.FILE)
+def _once(shell: Interpreter, file: str) -> None:
+    """Write the next result to a file.
+
+    An existing file is overwritten.
+    """
+    shell.output.redirect(_path(file), once=True)
+
+
+def _path(file: str) -> Path:
+    if file.startswith(("|", "-")):  # sqlite3 would run a program or take an option
+        raise ParameterError(
+            f"pipes and options such as {file} are not supported", f"For a file, write ./{file}."
+        )
+    return Path(os.path.expanduser(file))
+
+
+def _outside_transaction(shell: Interpreter, name: str) -> Database:
+    """Return the database for a command that would miss the writes of the shell's transaction, or wait for it."""
+    if shell.connection.state is not TransactionState.NONE:
+        raise NotAllowed(f"{name} inside a transaction", "Enter COMMIT; or ROLLBACK; first.")
+    return shell.connection.database
+
+
+# Settings
+
+
+@_command(".mode [MODE]", tuple(MODES))
+def _mode(shell: Interpreter, mode: str = "") -> None:
+    """Set or show the format of results."""
+    wanted = _SQLITE_MODES.get(mode, mode)
+    if not mode:
+        shell.output.text(f"{shell.output.mode}\n")
+    elif wanted in MODES:
+        shell.output.mode = wanted
+    else:
+        raise ParameterError(f"unknown mode {mode}", f"Use one of: {', '.join(MODES)}.")
+
+
+@_command(".headers on|off", _SWITCH)
+def _headers(shell: Interpreter, switch: str) -> None:
+    """Print the column names above results."""
+    shell.output.headers = _is_on(switch, ".headers")
+
+
+@_command(".nullvalue TEXT")
+def _nullvalue(shell: Interpreter, text: str) -> None:
+    """Print TEXT in place of NULL."""
+    shell.output.null = text
+
+
+@_command(".separator TEXT")
+def _separator(shell: Interpreter, text: str) -> None:
+    """Set the separator of values in the mode list."""
+    shell.output.separator = text.replace("\\t", "\t")
+
+
+@_command(".changes on|off", _SWITCH)
+def _changes(shell: Interpreter, switch: str) -> None:
+    """Show how many rows were returned or changed."""
+    shell.shows_counts = _is_on(switch, ".changes")
+
+
+@_command(".timer on|off", _SWITCH)
+def _timer(shell: Interpreter, switch: str) -> None:
+    """Show how long each statement took."""
+    shell.shows_time = _is_on(switch, ".timer")
+
+
+@_command(".timeout MILLISECONDS")
+def _timeout(shell: Interpreter, milliseconds: str) -> None:
+    """Set the time limit for each statement.
+
+    The limit covers both waiting and running. It is at least one second, and at most the setting max_query_seconds.
+    """
+    if not milliseconds.isdecimal():
+        raise _wrong_arguments(".timeout")
+    shell.connection.timeout = float(milliseconds) / 1000
+
+
+@_command(".bail on|off", _SWITCH)
+def _bail(shell: Interpreter, switch: str) -> None:
+    """Stop a script at its first error (default: on)."""
+    shell.bail = _is_on(switch, ".bail")
+
+
+def _is_on(switch: str, name: str) -> bool:
+    if switch.lower() not in (*_ON, *_OFF):
+        raise _wrong_arguments(name)
+    return switch.lower() in _ON
+
+
+# The shell itself
+
+
+@_command(".print [TEXT]...")
+def _print(shell: Interpreter, *words: str) -> None:
+    """Print a line of text."""
+    shell.output.text(f"{' '.join(words)}\n")
+
+
+@_command(".help [COMMAND]")
+def _help(shell: Interpreter, name: str = "") -> None:
+    """List the commands, or describe one."""
+    if not name:
+        width = max(len(one.usage) for one in COMMANDS.values())
+        lines = [f"{one.usage:{width}}  {one.summary}" for one in COMMANDS.values()]
+        lines += ["", "Tab completes, Ctrl-R searches the history, Ctrl-C cancels, and Ctrl-D exits."]
+    else:
+        command = find_command(f".{name.removeprefix('.')}")
+        paragraphs = command.description.split("\n\n")
+        lines = [command.usage, *(f"\n{textwrap.fill(one, _WIDTH - 1)}" for one in paragraphs)]
+        if command.function is _mode:
+            lines.append("")
+            for mode, description in MODES.items():
+                lines.append(textwrap.fill(f"{mode:10}{description}", _WIDTH - 1, subsequent_indent=" " * 10))
+    shell.output.text("".join(f"{line}\n" for line in lines))
+
+
+@_command(".quit [STATUS]")
+def _quit(shell: Interpreter, status: str = "") -> None:
+    """Exit, and roll back an open transaction.
+
+    STATUS is the exit status, from 0 to 255. The command .exit does the same.
+    """
+    if status:
+        if status not in map(str, range(256)):
+            raise _wrong_arguments(".quit")
+        shell.status = int(status)
+    shell.has_quit = True

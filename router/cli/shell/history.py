@@ -1,0 +1,96 @@
+"""The shell's history, in a file that only its owner can read. Each line of the file is one entry in JSON."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import tempfile
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from prompt_toolkit.history import History
+
+KEPT_ENTRIES: Final = 1000
+ENTRY_CHARACTERS: Final = 20_000
+"""A longer entry is not saved."""
+_PRIVATE: Final = 0o600
+
+
+def history_path() -> Path | None:
+    """Return the path of the history file, or None if `RAYLITE_HISTORY` is empty."""
+    if (given := os.environ.get("RAYLITE_HISTORY")) is not None:
+        return Path(os.path.expanduser(given)) if given else None
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state, "raylite", "shell_history")
+
+
+class PrivateHistory(History):
+    """A history that several shells can append to. An entry that starts with a space is not saved.
+
+    If the file cannot be used, `warn` gets one message and the history lasts until the shell exits.
+    """
+
+    def __init__(self, path: Path | None, warn: Callable[[str], None]) -> None:
+        super().__init__()
+        self._path, self._warn = path, warn
+        self._saved: list[str] = []
+        if path is not None:
+            try:
+                self._saved = _load(path)
+            except OSError as error:
+                self._stop_saving(error)
+
+    def load_history_strings(self) -> Iterable[str]:
+        """Return the entries of earlier shells, newest first."""
+        return reversed(self._saved)
+
+    def store_string(self, string: str) -> None:
+        """Append an entry to the file."""
+        if self._path is None or string.startswith(" ") or len(string) > ENTRY_CHARACTERS:
+            return
+        try:
+            with open(self._path, "ab", opener=_open_private) as file:
+                file.write(f"{json.dumps(string)}\n".encode())
+        except OSError as error:
+            self._stop_saving(error)
+
+    def _stop_saving(self, error: OSError) -> None:
+        self._warn(
+            f"Warning: the history is not saved, because {self._path} cannot be used: {error.strerror}."
+        )
+        self._path = None
+
+
+def _open_private(path: str | Path, flags: int) -> int:
+    descriptor = os.open(path, flags, _PRIVATE)
+    try:
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # the path may be /dev/null
+            os.fchmod(descriptor, _PRIVATE)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _load(path: Path) -> list[str]:
+    """Return the newest entries, oldest first. Remove the others from the file once they outnumber those."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(path, "a+b", opener=_open_private) as file:
+        file.seek(0)
+        lines = deque(file, 2 * KEPT_ENTRIES)
+    newest = list(lines)[-KEPT_ENTRIES:]
+    if len(lines) == lines.maxlen:
+        target = path.resolve()
+        with tempfile.NamedTemporaryFile(dir=target.parent, prefix=target.name, delete=False) as trimmed:
+            trimmed.writelines(newest)
+        os.replace(trimmed.name, target)
+    found = []
+    for line in newest:
+        with suppress(ValueError):
+            if isinstance(entry := json.loads(line), str):
+                found.append(entry)
+    return found

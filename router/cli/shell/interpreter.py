@@ -1,0 +1,176 @@
+"""Runs the shell's statements and dot commands, reports their errors, and keeps the exit status."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Final
+
+from rich.cells import cell_len
+
+from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
+from raylite.policies.sql_tokens import is_empty
+from raylite.router.cli.commands.common import FAILED, REFUSED
+from raylite.router.cli.escaping import escape
+from raylite.router.cli.rendering import Row
+from raylite.router.cli.shell import dot_commands, printer
+from raylite.router.cli.shell.connection import ShellConnection, TransactionState
+from raylite.router.cli.shell.printer import Printer
+from raylite.router.cli.shell.script import Entry, entries, lines_of
+from raylite.router.cli.wording import counted
+
+INTERRUPTED: Final = 130
+"""The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""
+NESTED_SCRIPTS: Final = 25
+_FETCH_ROWS: Final = 100
+_CONTEXT_CHARACTERS: Final = 35
+"""The length of the SQL that is shown on each side of a syntax error."""
+
+
+class _Stopped(Exception):
+    """An error has been reported, and every running script must stop. The argument names the innermost one."""
+
+
+class Interpreter:
+    """The state of one shell.
+
+    Attributes:
+        status: The exit status. A script's first error sets it.
+        has_quit: Whether the shell must run no further input.
+        bail: Whether an error stops the running scripts.
+        shows_counts: Whether the number of returned or changed rows follows each statement.
+        shows_time: Whether the run time follows each statement.
+    """
+
+    def __init__(self, connection: ShellConnection, output: Printer, *, is_interactive: bool) -> None:
+        self.connection, self.output, self._is_interactive = connection, output, is_interactive
+        self.status, self.has_quit = 0, False
+        self.bail, self.shows_counts, self.shows_time = True, is_interactive, False
+        self._depth = 0
+
+    def run(self, lines: Iterable[str], source: str = "") -> None:
+        """Run the user's input, and report errors and Ctrl-C. `source` names the input in messages."""
+        try:
+            self.run_script(lines, source)
+        except _Stopped as stopped:
+            self.has_quit = not self._is_interactive
+            if str(stopped):
+                printer.note("No later statement was run.")
+        except KeyboardInterrupt:
+            self.has_quit = not self._is_interactive
+            self._fail(INTERRUPTED)
+            printer.end_line()
+            was_lost = self.connection.lost is not None
+            printer.warn(self.connection.await_cancellation().value)
+            self._report_loss(was_known=was_lost)
+
+    def run_text(self, text: str) -> None:
+        """Run input that the user has typed or pasted. Errors have a line number if it has several statements."""
+        lines = lines_of(text.strip())
+        self.run(lines, "the input" if len(lines) > 1 and ";" in "".join(lines[:-1]) else "")
+
+    def run_script(self, lines: Iterable[str], source: str) -> None:
+        """Run a script, which may be a part of another one."""
+        if self._depth > NESTED_SCRIPTS:
+            raise ParameterError(
+                f"more than {NESTED_SCRIPTS} files are nested", "Check whether a file reads itself."
+            )
+        self._depth += 1
+        try:
+            for entry in entries(lines):
+                if not self._run_entry(entry, source) and self.bail:
+                    raise _Stopped(source)
+                if self.has_quit:
+                    return
+        except (Error, OSError) as error:  # the rest of the script cannot be read
+            if isinstance(error, BrokenPipeError):
+                raise
+            self._report(error, f"Error in {source}" if source else "Error")
+            if self.bail:
+                raise _Stopped(source) from None
+        finally:
+            self._depth -= 1
+
+    def close(self) -> None:
+        """Roll back an open transaction, which is an error in a script, and close the output file."""
+        state = self.connection.state
+        self.connection.roll_back()
+        self.output.redirect(None)
+        if state is not TransactionState.NONE:
+            printer.warn(
+                "The transaction had no COMMIT, so it was rolled back. None of its writes were applied."
+            )
+            self._fail(REFUSED)
+
+    def _run_entry(self, entry: Entry, source: str) -> bool:
+        """Run a statement or dot command, and return whether it succeeded."""
+        was_lost = self.connection.lost is not None
+        try:
+            if entry.is_dot_command:
+                dot_commands.run(self, entry.text)
+            elif not is_empty(entry.text):  # an unclosed comment
+                self._run_statement(entry.text)
+        except BrokenPipeError:
+            raise
+        except (Error, OSError) as error:
+            self._report(error, f"Error at line {entry.line} of {source}" if source else "Error", entry)
+            self.connection.check_transaction()
+            self._report_loss(was_known=was_lost or isinstance(error, TransactionLost))
+            return False
+        finally:
+            self.output.end_command()
+        return True
+
+    def _run_statement(self, sql: str) -> None:
+        began = time.monotonic()
+        with self.connection.execute(sql) as cursor:
+            columns = [column[0] for column in cursor.description or ()]
+            batches: Iterator[list[Row]] = iter(lambda: cursor.fetchmany(_FETCH_ROWS), [])
+            returned = self.output.rows(columns, chain.from_iterable(batches))
+            changed = cursor.rowcount
+        facts = []
+        if self.shows_counts and changed >= 0:
+            facts.append(f"{counted(changed, 'row')} changed")
+        elif self.shows_counts and columns:
+            facts.append(counted(returned, "row"))
+        if self.shows_time:
+            facts.append(f"{1000 * (time.monotonic() - began):,.1f} ms")
+        if facts:
+            printer.note(f"({', '.join(facts)})")
+
+    def _report(self, error: Error | OSError, heading: str, entry: Entry | None = None) -> None:
+        self._fail(REFUSED if isinstance(error, Invalid) else FAILED)
+        if isinstance(error, OSError):
+            subject = f"{error.filename}: " if error.filename else ""
+            printer.error(f"{heading}: {subject}{error.strerror or error}")
+        elif isinstance(error, TransactionLost):
+            printer.error(f"{heading}: {self._describe_loss(error)}")
+        elif isinstance(error, StatementError) and entry is not None and not entry.is_dot_command:
+            printer.error(f"{heading}: {error.message}", _pointer(entry.text, error.offset))
+        else:
+            printer.error(f"{heading}: {error}")
+
+    def _report_loss(self, *, was_known: bool) -> None:
+        if self.connection.lost is not None and not was_known:
+            printer.warn(self._describe_loss(self.connection.lost))
+
+    def _describe_loss(self, loss: TransactionLost) -> str:
+        advice = loss.advice
+        if self._is_interactive and self.connection.state is not TransactionState.NONE:
+            advice = "Enter ROLLBACK; and then run the whole transaction again."
+        return f"The transaction was rolled back ({loss.reason}). {loss.outcome} {advice}"
+
+    def _fail(self, status: int) -> None:
+        if not self._is_interactive:
+            self.status = self.status or status
+
+
+def _pointer(sql: str, offset: int) -> str:
+    """Return two more lines for an error message, which point to a byte offset in the SQL. -1 gives no lines."""
+    if offset < 0:
+        return ""
+    before = sql.encode()[:offset].decode(errors="ignore")
+    left = escape(before.rpartition("\n")[2][-_CONTEXT_CHARACTERS:].replace("\t", " "))
+    right = escape(sql[len(before) :].partition("\n")[0][:_CONTEXT_CHARACTERS].rstrip().replace("\t", " "))
+    return f"\n  {left}{right}\n  {' ' * cell_len(left)}^"

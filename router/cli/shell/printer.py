@@ -1,0 +1,110 @@
+"""The shell's output: results go to standard output or a file, and messages go to standard error."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+import click
+
+from raylite.router.cli.escaping import escape_message
+from raylite.router.cli.rendering import Row, render
+
+
+class Printer:
+    """Prints results with the settings of the dot commands.
+
+    Attributes:
+        mode: A key of `rendering.MODES`.
+        headers: Whether results start with the column names.
+        null: The text that replaces NULL, or None for the mode's own form.
+        separator: The text between the values in the mode `list`.
+    """
+
+    def __init__(self, stdout: IO[str], mode: str) -> None:
+        self._stdout = self._file = stdout
+        self.mode, self.headers = mode, True
+        self._once = self._has_printed = False
+        self.null: str | None = None
+        self.separator = "|"
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the results go to a terminal."""
+        return self._file.isatty()
+
+    def rows(self, columns: Sequence[str], rows: Iterable[Row]) -> int:
+        """Print rows as they arrive, and return their number."""
+        self._has_printed |= bool(columns)
+        return render(
+            columns,
+            rows,
+            self._file,
+            self.mode,
+            headers=self.headers,
+            null=self.null,
+            separator=self.separator,
+        )
+
+    def text(self, text: str) -> None:
+        """Print text such as SQL. Only a terminal gets control characters escaped, so that a file stays valid SQL."""
+        self._has_printed = True
+        self._file.write(_for_terminal(text) if self.is_terminal else text)
+        self._file.flush()
+
+    def redirect(self, path: Path | None, *, once: bool = False) -> None:
+        """Send the results to a new file, or to standard output if the path is None.
+
+        With `once`, the file is closed after the next command that prints a result.
+        """
+        file = self._stdout if path is None else path.open("w", encoding="utf-8", newline="")
+        previous, self._file = self._file, file
+        self._once, self._has_printed = once, False
+        if previous is not self._stdout:
+            with suppress(OSError):  # every write was flushed, so its failure has been reported
+                previous.close()
+
+    def end_command(self) -> None:
+        """Return to standard output if a file was opened for one result and has it."""
+        if self._once and self._has_printed:
+            self.redirect(None)
+
+
+def note(text: str) -> None:
+    """Print a remark, such as the number of rows."""
+    click.secho(_wrapped(text), err=True, dim=True)
+
+
+def warn(text: str) -> None:
+    """Print a message that the user should not miss."""
+    click.secho(_wrapped(text), err=True, fg="yellow")
+
+
+def error(text: str, excerpt: str = "") -> None:
+    """Print an error message with its first word highlighted. The lines of `excerpt` follow without wrapping."""
+    first, space, rest = _wrapped(text).partition(" ")
+    click.echo(click.style(first, fg="red", bold=True) + space + rest + _for_terminal(excerpt), err=True)
+
+
+def end_line() -> None:
+    """Leave the line on which a terminal has echoed "^C"."""
+    if sys.stderr.isatty():
+        click.echo(err=True)
+
+
+def _wrapped(text: str) -> str:
+    """Return an escaped message. For a terminal, long lines are broken between words."""
+    lines = _for_terminal(text).split("\n")
+    if sys.stderr.isatty():
+        width = shutil.get_terminal_size().columns
+        lines = [textwrap.fill(line, width, break_long_words=False, break_on_hyphens=False) for line in lines]
+    return "\n".join(lines)
+
+
+def _for_terminal(text: str) -> str:
+    return escape_message(text.replace("\r\n", "\n").replace("\t", "    "))

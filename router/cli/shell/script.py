@@ -1,0 +1,121 @@
+"""Splits the shell's input into SQL statements and dot commands, without reading ahead."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Iterable, Iterator
+from typing import IO, Final, NamedTuple
+
+from raylite.policies import limits
+from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
+from raylite.policies.sql_tokens import TokenKind, is_empty, statement_end, tokens, tokens_of
+
+_MAY_END_STATEMENT: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
+"""Only such a line starts a search for the ends of statements, so a long statement is not scanned for every line."""
+_TEXT_AFTER_CR: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
+_USE_IMPORT: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
+
+
+class Entry(NamedTuple):
+    """A statement or a dot command.
+
+    Attributes:
+        text: The text, from its first token on.
+        line: The line of the first token, from 1.
+        is_dot_command: Whether the entry is a command of the shell, such as `.tables`.
+        is_complete: False for the text after the input's last semicolon.
+    """
+
+    text: str
+    line: int
+    is_dot_command: bool = False
+    is_complete: bool = True
+
+
+def entries(lines: Iterable[str]) -> Iterator[Entry]:
+    """Yield the entries of the lines, which keep their line ends. A dot command is a line between statements.
+
+    Raises:
+        LimitExceeded: A statement is too long.
+        ParameterError: A comment would hide the lines after it.
+    """
+    pending, first = "", 1
+    for number, line in enumerate(lines, 1):
+        if not pending:
+            first = number
+            if line.lstrip().startswith("."):
+                yield Entry(line.strip(), number, is_dot_command=True)
+                continue
+        pending += line
+        if _TEXT_AFTER_CR.search(line):
+            _check_comments(pending, number)
+        if _MAY_END_STATEMENT.search(line) or len(pending) > limits.SQL_BYTES:
+            pending, first = yield from _complete_statements(pending, first)
+        if len(pending) > limits.SQL_BYTES:
+            raise LimitExceeded(
+                f"the statement at line {first}",
+                len(pending),
+                limits.SQL_BYTES,
+                "characters",
+                "Split the statement, or check it for an unclosed quote or comment.",
+            )
+        if is_empty(pending) and statement_end(f"{pending}\n;") is not None:  # no comment is open
+            pending = ""
+    pending, first = yield from _complete_statements(pending, first)
+    if pending:
+        yield _entry(pending, first)._replace(is_complete=False)
+
+
+def read_lines(file: IO[bytes]) -> Iterator[str]:
+    """Yield each line of a UTF-8 stream as soon as it has arrived.
+
+    Raises:
+        ParameterError: A line is not UTF-8 text, or is longer than a script may be.
+    """
+    for number, data in enumerate(iter(lambda: file.readline(limits.SCRIPT_BYTES + 1), b""), 1):
+        if len(data) > limits.SCRIPT_BYTES:
+            raise ParameterError(f"line {number} is longer than {limits.SCRIPT_BYTES:,} bytes", _USE_IMPORT)
+        try:
+            line = data.decode("utf-8-sig" if number == 1 else "utf-8")
+        except UnicodeDecodeError:
+            raise ParameterError(f"line {number} is not UTF-8 text", _USE_IMPORT) from None
+        yield line
+
+
+def is_complete(text: str) -> bool:
+    """Return whether the text ends outside any statement or comment, so that the shell can run it."""
+    try:
+        return all(entry.is_complete for entry in entries(lines_of(text)))
+    except Invalid:  # running the text reports the error
+        return True
+
+
+def lines_of(text: str) -> list[str]:
+    """Split a text after each line feed. `str.splitlines` would also split at other characters."""
+    return re.findall(r"[^\n]*\n|[^\n]+", text)
+
+
+def _complete_statements(sql: str, line: int) -> Generator[Entry, None, tuple[str, int]]:
+    """Yield the complete statements of `sql`, which starts at `line`. Return the rest and its line."""
+    start = 0
+    while (end := statement_end(sql, start)) is not None:
+        if not is_empty(statement := sql[start:end]):
+            yield _entry(statement, line)
+        line += statement.count("\n")
+        start = end
+    return sql[start:], line
+
+
+def _check_comments(sql: str, line: int) -> None:
+    """Reject a `--` comment that hides the lines after it. SQLite ends such a comment only at a line feed."""
+    comments = (comment.text for comment in tokens_of(sql, TokenKind.COMMENT))
+    if any(text.startswith("--") and _TEXT_AFTER_CR.search(text) for text in comments):
+        raise ParameterError(
+            f"line {line} has a comment that ends in a bare carriage return",
+            "Convert the line ends to LF or CRLF.",
+        )
+
+
+def _entry(sql: str, line: int) -> Entry:
+    start = next((token.start for token in tokens(sql)), 0)
+    return Entry(sql[start:], line + sql.count("\n", 0, start))

@@ -1,0 +1,109 @@
+"""How the shell splits its input and keeps its history."""
+
+import io
+import stat
+
+import pytest
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.cli.shell import history, script
+from raylite.router.cli.shell.history import PrivateHistory, history_path
+from raylite.router.cli.shell.script import entries, is_complete, lines_of, read_lines
+
+TRIGGER = "CREATE TRIGGER x AFTER INSERT ON t BEGIN\nSELECT 1;\nEND;"
+
+
+def split(text):
+    return [(one.line, one.text.strip()) for one in entries(lines_of(text))]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("SELECT 1; SELECT\n2;;\n\nSELECT 3", [(1, "SELECT 1;"), (1, "SELECT\n2;"), (4, "SELECT 3")]),
+        (
+            "-- it's a note\n  .tables\nSELECT 1; -- more\n.quit",
+            [(2, ".tables"), (3, "SELECT 1;"), (4, ".quit")],
+        ),
+        ("SELECT ';\n.quit\n';", [(1, "SELECT ';\n.quit\n';")]),
+        ("SELECT t\n.a FROM t;", [(1, "SELECT t\n.a FROM t;")]),
+        ("SELECT 1; /* ;\n.quit\n*/\n.tables", [(1, "SELECT 1;"), (4, ".tables")]),
+        (f"{TRIGGER}\n.tables", [(1, TRIGGER), (4, ".tables")]),
+        ("SELECT 'a\r\nb\rc\x0cd';\r\n.tables\r\n", [(1, "SELECT 'a\r\nb\rc\x0cd';"), (3, ".tables")]),
+    ],
+)
+def test_input_is_split_into_statements_and_dot_commands(text, expected):
+    assert split(text) == expected
+
+
+def test_sql_that_starts_with_a_dot_is_not_a_dot_command():
+    assert [one.is_dot_command for one in entries(["SELECT 1; .quit;\n", ".quit\n"])] == [False, False, True]
+
+
+def test_enter_runs_only_complete_input():
+    assert all(map(is_complete, ["", "-- note", ".tables", "SELECT 1; -- note", TRIGGER]))
+    assert not any(map(is_complete, ["SELECT 1", "SELECT ';", "SELECT 1; /*", "SELECT 1 -- ;", TRIGGER[:-4]]))
+
+
+def test_statement_is_yielded_before_the_next_line_is_read():
+    file = io.BytesIO(b"\xef\xbb\xbfSELECT 1;\nSELECT 2;\n")
+    assert next(entries(read_lines(file))).text == "SELECT 1;"
+    assert file.read() == b"SELECT 2;\n"
+
+
+def test_long_statement_is_not_scanned_for_every_line(monkeypatch):
+    scans, statement_end = [], script.statement_end
+    monkeypatch.setattr(script, "statement_end", lambda *given: scans.append(1) or statement_end(*given))
+    assert len(split("INSERT INTO t VALUES\n" + "('a;b'),\n" * 1000 + "('c');\n")) == 1
+    assert len(scans) < 10
+
+
+def test_unreadable_input_is_refused_with_its_line(monkeypatch):
+    with pytest.raises(ParameterError, match="line 2 is not UTF-8"):
+        list(read_lines(io.BytesIO(b"SELECT 1;\nSELECT '\xe9';\n")))
+    with pytest.raises(ParameterError, match="line 1 has a comment that ends in a bare carriage return"):
+        split("-- note\rDELETE FROM t;\r")
+    monkeypatch.setattr(limits, "SQL_BYTES", 50)
+    assert len(split("SELECT 1;" * 20)) == 20
+    with pytest.raises(LimitExceeded, match="statement at line 2"):
+        split("SELECT 1;\nSELECT '\n" + "text\n" * 20)
+
+
+def recalled(path):
+    return list(PrivateHistory(path, pytest.fail).load_history_strings())
+
+
+def test_history_is_private_and_shared_by_shells(tmp_path):
+    path = tmp_path / "state" / "history"
+    first, second = PrivateHistory(path, pytest.fail), PrivateHistory(path, pytest.fail)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    path.chmod(0o644)
+    first.append_string("SELECT\n'é';")
+    second.append_string(" SELECT 'secret';")
+    second.append_string(".tables")
+    assert recalled(path) == [".tables", "SELECT\n'é';"]
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_history_is_bounded_and_survives_damage(tmp_path, monkeypatch):
+    monkeypatch.setattr(history, "KEPT_ENTRIES", 3)
+    path = tmp_path / "history"
+    path.write_bytes(b'"a"\n' * 9 + b'"b"\n"\xff\n"c"\n')
+    assert recalled(path) == ["c", "b"]
+    assert len(path.read_bytes().splitlines()) == 3
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_unusable_history_file_gives_one_warning(tmp_path):
+    warnings = []
+    PrivateHistory(tmp_path, warnings.append).append_string(".tables")
+    assert len(warnings) == 1
+
+
+def test_history_can_be_moved_or_turned_off(monkeypatch, tmp_path):
+    monkeypatch.delenv("RAYLITE_HISTORY", raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert history_path() == tmp_path / "raylite" / "shell_history"
+    monkeypatch.setenv("RAYLITE_HISTORY", "")
+    assert history_path() is None
