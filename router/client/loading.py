@@ -19,7 +19,7 @@ from raylite.policies.transfer import Imported, Kind
 from raylite.router.client.parameters import seconds_of
 from raylite.router.tables.batches import Encoder
 from raylite.router.tables.formats import Format, require_extra
-from raylite.router.tables.notes import mixed_notes
+from raylite.router.tables.notes import value_notes
 from raylite.router.tables.options import Loaded, ReadOptions
 from raylite.router.tables.output import Output
 from raylite.router.tables.target import COLUMNS_SQL, Target, check_table_name
@@ -133,7 +133,7 @@ def _convert(
     else:
         batches = reading.from_object(source)
     write_chunks(upload, (chunk for batch in batches for chunk in encoder.encode(batch)), stop.check)
-    return reading.notes + mixed_notes(encoder.kinds)
+    return reading.notes + value_notes(encoder)
 
 
 async def _apply(

@@ -67,6 +67,10 @@ class Values(msgspec.Struct, frozen=True):
             kinds |= Kinds.LARGE
         return cls(kinds, values)
 
+    def has_nul(self) -> bool:
+        """Return whether some text has a NUL character."""
+        return Kinds.TEXT in self.kinds and "\0" in "".join([one for one in self.values if type(one) is str])
+
 
 Batch = Mapping[str, Values]
 """Columns of equal length, by name. A batch without rows still declares its columns."""
@@ -78,16 +82,19 @@ class Encoder:
     Attributes:
         rows: The number of rows so far.
         kinds: The kinds of values in each column so far.
+        with_nul: The columns in which some text has a NUL character.
     """
 
     def __init__(self, target: Target) -> None:
         self.target = target
         self.rows = 0
         self.kinds: dict[str, Kinds] = {}
+        self.with_nul: set[str] = set()
 
     def encode(self, batch: Batch) -> Iterator[bytes]:
         """Yield encoded `Chunk`s of bounded size."""
         self.declare({name: column.kinds for name, column in batch.items()})
+        self.with_nul.update(name for name, column in batch.items() if column.has_nul())
         taken = {name: column.values for name, column in batch.items() if self.target.takes(name)}
         if batch and not taken:
             raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import Final
 
-from raylite.router.tables.batches import Kinds
+from raylite.router.tables.batches import Encoder, Kinds
 from raylite.router.tables.options import shown
 
 _LOCAL_DATE: Final = re.compile(
@@ -24,10 +23,14 @@ def date_note(column: str, value: object) -> str:
     )
 
 
-def mixed_notes(columns: Mapping[str, Kinds]) -> list[str]:
-    """Return a note for each column that has both numbers and text."""
-    return [
-        f"Column {shown(name)} has both numbers and text."
-        for name, kinds in columns.items()
-        if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL)
-    ]
+def value_notes(encoder: Encoder) -> list[str]:
+    """Return notes on the values that the encoder has seen."""
+    notes = []
+    for name, kinds in encoder.kinds.items():
+        if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
+            notes.append(f"Column {shown(name)} has both numbers and text.")
+        if name in encoder.with_nul:
+            notes.append(
+                f"Column {shown(name)} has text with a NUL character, where SQLite's text functions stop."
+            )
+    return notes

@@ -111,7 +111,8 @@ def test_export_loads_into_the_same_schema_unchanged(database, tmp_path, name):
     given = [tuple(map(chance.choice, VALUES)) for _ in range(150)] + [(None,) * 4]
     for table in ("t", "copy"):
         database.exec(f'CREATE TABLE {table} (i INTEGER, "r; ""x""" REAL, s TEXT, b BLOB)')
-    database.prepare("INSERT INTO t VALUES (?, ?, ?, ?)").run_many(given)
+    columns = dict(zip(["i", 'r; "x"', "s", "b"], map(list, zip(*given, strict=True)), strict=True))
+    assert "NUL character" in database.load("t", pa.table(columns)).notes[0]
     exported = database.export(tmp_path / name, table="t")
     assert (exported.size, os.listdir(tmp_path)) == ((tmp_path / name).stat().st_size, [name])
     assert exported.bookmark
