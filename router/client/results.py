@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
@@ -159,7 +159,8 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return frames.to_arrow(*self._table)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        return self.to_arrow().__arrow_c_stream__(requested_schema)
+        table: Any = self.to_arrow()  # the stubs leave the method untyped
+        return table.__arrow_c_stream__(requested_schema)
 
     def __len__(self) -> int:
         return len(self.results)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import subprocess
 import sys
 from types import SimpleNamespace
 
@@ -118,3 +119,9 @@ def test_fork_after_shutdown_may_not_reuse_ray(ray, monkeypatch):
     assert not process.is_forked, "`raylite.local()` works in the child"
     with pytest.raises(raylite.NotAllowed, match="forked"):
         raylite.init(HEAD)
+
+
+def test_importing_raylite_imports_neither_ray_nor_fastapi():
+    program = "import sys, raylite; print(sorted({'ray', 'fastapi'} & sys.modules.keys()))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "[]\n"
+    assert all(hasattr(raylite, name) for name in raylite.__all__)
