@@ -24,7 +24,7 @@ from raylite.actors.stream.codec import (
 from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Listening, Refused
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement
 from raylite.policies.quorum import Members
 from raylite.policies.transfer import Kind, TransferReply, TransferRequest
 
@@ -34,7 +34,7 @@ _BASE = Base(PLACE, MEMBERS, ((1, 1),), 5)
 _SAMPLES: dict[object, object] = {
     str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, Base: _BASE,
     Bookmark | None: PLACE, Base | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
-    tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",),
+    tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",), list[Rows]: [ROWS],
     tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
     tuple[Bookmark | None, ...]: (PLACE, None), Failure | None: Failure("CursorLost", ("shop", "text")),
 }  # fmt: skip
