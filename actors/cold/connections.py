@@ -8,7 +8,7 @@ from typing import Final
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
-from raylite.actors.cold.object_store import ObjectStore
+from raylite.actors.cold.object_store import TimedStore
 from raylite.actors.cold.store import Store
 from raylite.actors.machine import boottime
 from raylite.policies.errors import Error
@@ -41,7 +41,7 @@ def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECOND
 
 def _check(key: tuple[str, str], store: Store, now: float) -> Store:
     marker.upgrade(store, key[1])
-    if isinstance(store, ObjectStore):  # simulated processes share this module, but must not share a check
+    if isinstance(store, TimedStore):  # simulated processes share this module, but must not share a check
         with _lock:
             _checked[key] = store, now
             if len(_checked) > _MAX_STORES:

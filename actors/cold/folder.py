@@ -1,4 +1,7 @@
-"""The store port over a local folder: `obstore`, and the syncs that it leaves out.
+"""The store port over a local folder.
+
+It uses system calls and not `obstore`, whose threads do not survive a fork.
+A child process would hang in its first call.
 
 An object gets its name by a hard link, which is create-only, when its bytes are synced already; then its folder is
 synced. So a name that exists after a power failure has all its bytes. What was in the making lies in `tmp/`, which
@@ -10,17 +13,16 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-import obstore
-from obstore.exceptions import AlreadyExistsError
 from obstore.store import LocalStore
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.object_store import OPENERS, ObjectStore, translated
-from raylite.actors.cold.store import Store
+from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translated
+from raylite.actors.cold.store import Object, Store
 from raylite.actors.machine import token_hex, wall
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
@@ -32,6 +34,8 @@ _MAX_DURABLE_FOLDERS: Final = 4096
 """Folders that are remembered as synced. Forgetting one costs another sync."""
 _MARKER_BYTES: Final = 4096
 """More than the size of any marker."""
+_PAGE_OBJECTS: Final = 1000
+"""The part of a listing that must arrive within one deadline."""
 
 
 class FolderSyncs:
@@ -46,7 +50,7 @@ class FolderSyncs:
         _sync(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
-class FolderStore(ObjectStore):
+class FolderStore(TimedStore):
     """See `Store`. The folder is made if there is none.
 
     A name that a failed sync of its folder leaves in doubt is taken back, so that nobody builds on it. Once a system's
@@ -59,10 +63,9 @@ class FolderStore(ObjectStore):
     ) -> None:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._local = LocalStore(path)
         except OSError as error:
             raise translated(str(path), error) from error
-        super().__init__(str(path), self._local, seconds)
+        super().__init__(str(path), seconds)
         self._path = path
         self._syncs = syncs or FolderSyncs()
         self._lock = threading.Lock()
@@ -77,6 +80,56 @@ class FolderStore(ObjectStore):
     def sync(self, name: str) -> None:
         """See `Store.sync`. The bytes and the parent folders were synced before the object got its name."""
         self._run(lambda: self._syncs.folder((self._path / name).parent))
+
+    def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
+        """See `Store.read`."""
+
+        def found() -> bytes | None:
+            try:
+                with self._file(name).open("rb") as file:
+                    left = os.fstat(file.fileno()).st_size - first
+                    if left <= 0:
+                        return b""
+                    file.seek(first)
+                    return file.read(left if size is None else min(size, left))
+            except (FileNotFoundError, IsADirectoryError):
+                return None
+
+        return b"" if size == 0 else self._run(found)
+
+    def list(self, prefix: str, after: str = "") -> list[Object]:
+        """See `Store.list`."""
+        objects, found = self._objects(prefix.strip("/"), after), list[Object]()
+        while True:
+            found += (page := self._run(lambda: [*islice(objects, _PAGE_OBJECTS)]))
+            if len(page) < _PAGE_OBJECTS:
+                return sorted(found)
+
+    def delete(self, name: str) -> None:
+        """See `Store.delete`."""
+        self._run(lambda: self._file(name).unlink(missing_ok=True))
+
+    def _file(self, name: str) -> Path:
+        """Return an object's path. Raise `ValueError` for a name that leads out of the folder."""
+        if name.startswith("/") or ".." in name.split("/"):
+            raise ValueError(f"{name!r} is not a valid object name")
+        return self._path / name
+
+    def _objects(self, folder: str, after: str) -> Iterator[Object]:
+        """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
+        try:
+            entries = os.scandir(self._file(folder))
+        except FileNotFoundError:
+            return
+        with entries:
+            for entry in entries:
+                name = f"{folder}/{entry.name}" if folder else entry.name
+                if entry.is_dir():
+                    yield from self._objects(name, after)
+                elif name > after:
+                    with contextlib.suppress(FileNotFoundError):
+                        status = entry.stat()
+                        yield Object(name, status.st_size, status.st_mtime)
 
     def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
         def where_the_marker_is() -> T:
@@ -105,18 +158,20 @@ class FolderStore(ObjectStore):
         self._marker = found
 
     def _put(self, name: str, data: bytes) -> None:
-        temporary = f"{TEMPORARY}/{token_hex(8)}"
+        target, temporary = self._file(name), self._path / TEMPORARY / token_hex(8)
         with contextlib.ExitStack() as undo:
-            undo.callback(_discard, self._path / temporary)
-            obstore.put(self._local, temporary, data, mode="create", use_multipart=False)
-            self._syncs.file(self._path / temporary)
-            self._make_folder((self._path / name).parent)
-            with contextlib.suppress(AlreadyExistsError):
-                obstore.rename(self._local, temporary, name, overwrite=False)
-                undo.callback(_discard, self._path / name)
-            self._syncs.folder((self._path / name).parent)
+            temporary.parent.mkdir(parents=True, exist_ok=True)
+            with temporary.open("xb") as file:
+                undo.callback(_discard, temporary)
+                file.write(data)
+            self._syncs.file(temporary)
+            self._make_folder(target.parent)
+            with contextlib.suppress(FileExistsError):
+                _link(temporary, target)
+                undo.callback(_discard, target)
+            self._syncs.folder(target.parent)
             undo.pop_all()
-        _discard(self._path / temporary)
+        _discard(temporary)
 
     def _make_folder(self, folder: Path) -> None:
         """The folder and those above it, up to the store's, exist durably."""
@@ -139,6 +194,15 @@ class FolderStore(ObjectStore):
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_mtime < wall() - COLD_LEFTOVER_SECONDS:
                     path.unlink()
+
+
+def _link(file: Path, name: Path) -> None:
+    """Give a file a second name. Raise `FileExistsError` if the name is taken."""
+    try:
+        os.link(file, name)
+    except FileNotFoundError:  # the folder was removed after this store had created it
+        name.parent.mkdir(parents=True, exist_ok=True)
+        os.link(file, name)
 
 
 def _read_marker(path: str) -> bytes:

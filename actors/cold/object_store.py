@@ -61,17 +61,51 @@ _REQUESTS: Final = DaemonExecutor(1024, "cold-storage")
 """The threads that send requests. The callers' own pools keep their number far below this limit."""
 
 
-class ObjectStore:
-    """See `Store`. seconds: deadline of one call, the client's own retries included."""
+class TimedStore(Store):
+    """The base class of stores whose calls run on pooled threads. `seconds` is the deadline of one call."""
 
-    def __init__(self, address: str, backend: Backend, seconds: float = COLD_CALL_SECONDS) -> None:
-        self._address, self._backend, self._seconds = address, backend, seconds
+    def __init__(self, address: str, seconds: float) -> None:
+        self._address, self._seconds = address, seconds
         self._calls = Calls(f"cold storage {address}")
 
     @property
     def address(self) -> str:
         """See `Store.address`."""
         return self._address
+
+    def now(self) -> float:
+        """See `Store.now`: the time that the store gives to a new object, which is deleted again."""
+        name = f"{_CLOCK}/{token_hex(8)}"
+        self.put(name, b"raylite")
+        probes = self.list(_CLOCK)
+        now = next((one.modified for one in probes if one.name == name), None)
+        if now is None:
+            raise Unreachable(
+                f"cold storage {self._address}", f"object {name} was written but is missing from the listing"
+            )
+        for one in probes:
+            if one.name == name or one.modified < now - COLD_LEFTOVER_SECONDS:
+                self.delete(one.name)
+        return now
+
+    def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
+        try:
+            return self._calls.run(call, seconds or self._seconds)
+        except (
+            BaseError,
+            OSError,
+            ValueError,
+            NotImplementedError,  # a store cannot do it
+        ) as error:
+            raise translated(self._address, error) from error
+
+
+class ObjectStore(TimedStore):
+    """See `Store`. seconds: deadline of one call, the client's own retries included."""
+
+    def __init__(self, address: str, backend: Backend, seconds: float = COLD_CALL_SECONDS) -> None:
+        super().__init__(address, seconds)
+        self._backend = backend
 
     def put(self, name: str, data: bytes) -> None:
         """See `Store.put`: a conditional request, which the provider answers once the object is durable."""
@@ -154,32 +188,6 @@ class ObjectStore:
                     raise
 
         self._run(gone)
-
-    def now(self) -> float:
-        """See `Store.now`: the time that the store gives to a new object, which is deleted again."""
-        name = f"{_CLOCK}/{token_hex(8)}"
-        self.put(name, b"raylite")
-        probes = self.list(_CLOCK)
-        now = next((one.modified for one in probes if one.name == name), None)
-        if now is None:
-            raise Unreachable(
-                f"cold storage {self._address}", f"object {name} was written but is missing from the listing"
-            )
-        for one in probes:
-            if one.name == name or one.modified < now - COLD_LEFTOVER_SECONDS:
-                self.delete(one.name)
-        return now
-
-    def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
-        try:
-            return self._calls.run(call, seconds or self._seconds)
-        except (
-            BaseError,
-            OSError,
-            ValueError,
-            NotImplementedError,  # a store cannot do it
-        ) as error:
-            raise translated(self._address, error) from error
 
 
 def translated(address: str, error: Exception) -> Error:

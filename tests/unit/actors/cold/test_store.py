@@ -336,3 +336,20 @@ def test_calls_reuse_their_threads() -> None:
         return found
 
     assert any(is_reused() for _ in range(2000))
+
+
+def test_folder_store_does_not_need_the_threads_of_obstore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A forked child does not have them, and `raylite.local()` must work there."""
+    for function in ("get", "get_range", "head", "put", "rename", "list", "delete"):
+        monkeypatch.delattr(f"obstore.{function}")
+    monkeypatch.setattr("raylite.actors.cold.folder._PAGE_OBJECTS", 2)
+    store, names = FolderStore(tmp_path / "cold"), ["a/1", "a/2", "a/b/3", "a/b/4", "a/c"]
+    for name in names:
+        store.put(name, b"data")
+    store.delete("a/1")
+    assert [one.name for one in store.list("a")] == names[1:]
+    assert (store.read("a/c", 1, 2), store.read("a/b")) == (b"at", None)
+    with pytest.raises(Unreachable, match="not a valid object name"):
+        store.put("../outside", b"data")
