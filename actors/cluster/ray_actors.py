@@ -184,6 +184,7 @@ _OPTIONS: dict[str, Any] = {
     "max_task_retries": 0,
     "num_cpus": 0,
     "max_concurrency": 100_000,
+    "enable_task_events": False,  # long polls and wakes would push the users' own tasks out of the dashboard
     "scheduling_strategy": "DEFAULT",  # not within the placement group of whoever starts it
 }
 """Of every actor: found by name, alive beyond its driver, restarted by Ray; no call is repeated by itself.
