@@ -6,7 +6,7 @@ import io
 import signal
 import sqlite3
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from unittest.mock import patch
 
 import pytest
@@ -115,6 +115,24 @@ def test_script_that_ends_inside_a_transaction_fails_and_applies_nothing(shop, e
 
 def test_quit_ends_the_script_with_its_status(shop):
     assert piped(".exit 7\nSELECT 1;", status=7).stdout == ""
+
+
+@pytest.mark.parametrize("stop", [BrokenPipeError, KeyboardInterrupt])
+def test_rows_are_printed_before_the_query_ends_and_stopping_the_output_stops_it(shop, monkeypatch, stop):
+    class Head(io.StringIO):
+        def write(self, text):
+            if self.getvalue().count("\n") == 3:
+                raise stop
+            return super().write(text)
+
+    monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 4096)
+    monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 600.0)
+    stdout = Head()
+    script = Interpreter(ShellConnection(shop), Printer(stdout, "table"), is_interactive=False)
+    with suppress(BrokenPipeError):
+        script.run_text(ENDLESS.replace("max(i) FROM n", "i FROM n WHERE i < 20000"))
+    assert stdout.getvalue().split() == ["i", "----", "1"]
+    await_queries(lambda queries: not queries)
 
 
 # Dot commands
