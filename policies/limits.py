@@ -153,7 +153,7 @@ CURSOR_IDLE_SECONDS = 3600.0
 """Time after which a cursor expires if the program reads no row from it."""
 CURSOR_RETRY_SECONDS = 5.0
 """Time for which a client tries to reach the actor that holds its cursor. It then raises `CursorLost`."""
-MANY_CHUNK_BYTES = 4 << 20
+MANY_CHUNK_BYTES = 16 << 20
 """Approximate size of the chunks in which `executemany` sends its parameters."""
 MANY_CHUNK_SECONDS = 0.25
 """Time after which `executemany` sends the parameters that a slow iterator has produced."""

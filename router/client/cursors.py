@@ -11,7 +11,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.cursor import CursorBatch
-from raylite.policies.errors import CursorLost, Error, OutcomeUnknown, ParameterError
+from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
 from raylite.policies.query import Answer, Rows, Statement, Value
 from raylite.router.client.background import background
 from raylite.router.client.results import Asked, Meta, results_of
@@ -125,6 +125,11 @@ class _Stream:
 
     def __repr__(self) -> str:
         return f"<{'closed ' if self._is_closed else ''}row stream with columns {self.columns!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling a row stream", "Pass the statement, and call `stream()` in the other process."
+        )
 
     def _take_first(self) -> Batch:
         if self._is_closed:

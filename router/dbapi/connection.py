@@ -35,6 +35,7 @@ from raylite.router.dbapi.pragmas import Settings, local_result, pragma_of
 from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
+from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
@@ -111,6 +112,20 @@ class Connection:
         self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
         self._level, self._autocommit = isolation_level_of(isolation_level), autocommit
+
+    def __repr__(self) -> str:
+        state = ", closed" if self._closed else ", in a transaction" if self.in_transaction else ""
+        return f"<connection to database {self._router.name!r}{state}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise errors.NotSupportedError(
+            "a DB-API connection cannot be pickled. Pass the raylite.Database, or a function that connects, and call "
+            "dbapi.connect() in the other process"
+        )
+
+    @property
+    def _router(self) -> Router:
+        return self._session._asker.router  # pyright: ignore[reportPrivateUsage]
 
     def __enter__(self) -> Self:
         self.check_open()
@@ -363,8 +378,7 @@ class Connection:
             None,
         )
         if answer.cursor:
-            router = self._session._asker.router  # pyright: ignore[reportPrivateUsage]
-            later = LaterBatches(router, answer, self.timeout, background.loop)
+            later = LaterBatches(self._router, answer, self.timeout, background.loop)
             with self._changes:
                 self._cursors.add(later)
         return answer.results[0], answer.wrote, later

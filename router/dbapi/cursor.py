@@ -75,6 +75,17 @@ class Cursor:
         return self
 
     def __next__(self) -> Any:
+        connection, index = self.connection, self._next
+        if (
+            index < len(self._rows)
+            and not (self.row_factory or self._is_raw)
+            and connection.text_factory is str
+        ):
+            connection.check_open()  # the usual case needs no list and no conversion
+            if self._later is not None:
+                self._later.note_use()
+            self._next = index + 1
+            return self._rows[index]
         found = self.fetchmany(1)
         if not found:
             raise StopIteration

@@ -9,7 +9,7 @@ from typing import Final
 
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
-from raylite.policies.cursor import CloseCursor, CursorBatch, FetchCursor, RenewCursor
+from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
 from raylite.router.query.request import SHUT_DOWN
 from raylite.router.query.router import Router
@@ -32,7 +32,8 @@ class BatchFetcher:
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
-        self._router, self._actor, self._cursor = router, actor, cursor
+        self._database, self._actor, self._cursor = router.name, actor, cursor
+        self._transport, self._directory = router.current_ports()
         self.is_used = False
         self._batch: CursorBatch | None = None
         self._error: Error | None = None
@@ -63,7 +64,7 @@ class BatchFetcher:
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
         batch, self._batch = self._batch, None
         if batch is None:
-            raise self._error or CursorLost(self._router.name, "the cursor was closed")
+            raise self._error or CursorLost(self._database, "the cursor was closed")
         self._arrived.clear()
         self._taken.set()
         return batch
@@ -71,7 +72,7 @@ class BatchFetcher:
     def close(self) -> asyncio.Task[None]:
         """Stop fetching. Return the task that tells the server, which never fails. Safe to repeat."""
         self._batch = None
-        self._fail(CursorLost(self._router.name, "the cursor was closed"))
+        self._fail(CursorLost(self._database, "the cursor was closed"))
         if self._fetching is not None:
             self._fetching.cancel()
         return self._released()
@@ -85,9 +86,13 @@ class BatchFetcher:
             self._release = _hold(asyncio.get_running_loop().create_task(self._send_close()))
         return self._release
 
+    async def _request(self, request: CursorRequest, seconds: float) -> object:
+        self._directory.known(self._database)  # raises if the client has shut down
+        return await self._transport.request(self._actor, request, seconds)
+
     async def _send_close(self) -> None:
         with contextlib.suppress(Error):  # the cursor then expires
-            await self._router.request(self._actor, CloseCursor(self._cursor), limits.CLOSE_SECONDS)
+            await self._request(CloseCursor(self._cursor), limits.CLOSE_SECONDS)
 
     async def _run(self) -> None:
         try:
@@ -101,7 +106,7 @@ class BatchFetcher:
         except Error as error:
             self._fail(error)
         except BaseException:  # the event loop is ending, or `close` has set its own error
-            self._fail(CursorLost(self._router.name, SHUT_DOWN))
+            self._fail(CursorLost(self._database, SHUT_DOWN))
             raise
         self._released()
 
@@ -111,13 +116,13 @@ class BatchFetcher:
         give_up_at = None
         while True:
             try:
-                reply = await self._router.request(self._actor, request, limits.TRANSFER_CALL_SECONDS)
+                reply = await self._request(request, limits.TRANSFER_CALL_SECONDS)
             except CursorLost:
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 give_up_at = give_up_at or loop.time() + limits.CURSOR_RETRY_SECONDS
                 if loop.time() >= give_up_at:
-                    raise CursorLost(self._router.name, error.summary) from None
+                    raise CursorLost(self._database, error.summary) from None
                 await asyncio.sleep(limits.RETRY_SECONDS)
                 continue
             if isinstance(reply, CursorBatch):
@@ -136,9 +141,9 @@ class BatchFetcher:
             idle, self.is_used = 0.0 if self.is_used else idle + interval, False
             if idle >= limits.CURSOR_IDLE_SECONDS:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
-                raise CursorLost(self._router.name, reason)
+                raise CursorLost(self._database, reason)
             with contextlib.suppress(Error):  # the next fetch reports a lost cursor
-                await self._router.request(self._actor, RenewCursor(self._cursor), limits.CONNECT_SECONDS)
+                await self._request(RenewCursor(self._cursor), limits.CONNECT_SECONDS)
 
 
 def _hold(task: asyncio.Task[None]) -> asyncio.Task[None]:

@@ -85,6 +85,10 @@ class Router:
         """
         return read_directly(query, self._destination, self.region, seen, may_block=waits)
 
+    def current_ports(self) -> tuple[Transport, Directory]:
+        """Return the ports for background work, which must not reconnect a client that has shut down."""
+        return self._transport, self._directory
+
     async def copies(self) -> list[str]:
         """Return the actors of the primary and all usable replicas, nearest first."""
         return (await self._directory.route(self.name)).nearest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from tests.services.d1_client import Client, OneToken, served
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.tokens import Scope
+from raylite.router.http.requests import Entry, decoded, groups_of
 
 TOKEN = "x-cf-d1-session-commit-token"
 ROWS = "?resultsFormat=ROWS_AND_COLUMNS"
@@ -49,8 +51,24 @@ def test_values_go_in_and_come_out_as_in_d1(tmp_path: Path) -> None:
             "columns": ["a", "a"],
             "rows": [],
         }
+        await check_invalid_unicode(client)
 
     served(tmp_path, case)
+
+
+async def check_invalid_unicode(client: Client) -> None:
+    sent = ["hi\ud83d", "\ude00\ud83d\U0001f600", "\\ud83d", "\\\ud83d"]
+    stored = ["hi\ufffd", "\ufffd\ufffd\U0001f600", "\\ud83d", "\\\ufffd"]
+    body = json.dumps({"sql": "SELECT ?, ?, ?, ?", "params": sent}).encode()
+    assert [*decoded(body)[0][0].statements[0].params] == stored
+    assert [*groups_of([Entry("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params] == stored
+    select = "SELECT v, x'e9' AS b FROM t ORDER BY id"
+    expected = [[7, [233]], ["c\ufffd", [233]]]
+    batch = [{"sql": "INSERT INTO t (v) VALUES (CAST(x'63e9' AS TEXT))"}, {"sql": select}]
+    found = (await client.post(f"/d1/shop/query{ROWS}", batch)).content
+    assert found[1]["results"] == {"columns": ["v", "b"], "rows": expected}
+    for _ in range(2):
+        assert await rows(client, select) == expected
 
 
 def test_errors_are_single_objects_in_d1s_words(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import array
+import pickle
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,6 +14,7 @@ import pytest
 
 from raylite import dbapi
 from raylite.policies import limits
+from raylite.policies.errors import NotAllowed
 from raylite.policies.query import Mode, Statement
 from raylite.router.client.sync import Database
 
@@ -148,3 +150,11 @@ def test_read_only_pragmas_match_sqlite3(connection: dbapi.Connection, name: str
         assert (
             connection.execute(f"PRAGMA {name}").fetchall() == reference.execute(f"PRAGMA {name}").fetchall()
         )
+
+
+def test_connection_and_stream_refuse_pickling(connection: dbapi.Connection, database: Database) -> None:
+    assert repr(connection) == "<connection to database 'shop'>"
+    with pytest.raises(dbapi.NotSupportedError, match="function that connects"):
+        pickle.dumps(connection)
+    with pytest.raises(NotAllowed, match="Pass the statement"):
+        pickle.dumps(database.prepare("SELECT 1").stream())

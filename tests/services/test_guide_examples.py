@@ -12,7 +12,9 @@ def python_examples(guide):
     return "".join(one.code for one in found), "".join(one.output for one in found)
 
 
-@pytest.mark.parametrize("guide", ["transactions", "errors-and-retries", "python-tools", "tenants"])
+@pytest.mark.parametrize(
+    "guide", ["transactions", "large-results", "errors-and-retries", "python-tools", "tenants"]
+)
 def test_guide_examples_print_what_the_guide_shows(guide):
     code, output = python_examples(guide)
     assert run([sys.executable, "-c", f"import raylite\nraylite.local()\n{code}"], timeout=100) == output

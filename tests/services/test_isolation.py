@@ -360,3 +360,22 @@ def test_query_without_statements_does_not_crash_the_primary(
             await host.run(host.shop, "INSERT INTO t VALUES (1)")
 
     asyncio.run(main())
+
+
+def test_cursors_leave_the_hosts_read_slots_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared, "LONG_READS", 1)
+
+    async def open_cursor(primary: Primary) -> str:
+        statement = Statement(f"{COUNT} SELECT i FROM n LIMIT 30", batch_bytes=1280)
+        query = Query(primary.config.database_id, Mode.RUN, (statement,), "", 60.0, expect_read=True)
+        reply: Any = primary.handle(None, query)
+        answer: Answer = reply if isinstance(reply, Answer) else await reply
+        return answer.cursor
+
+    async def case() -> None:
+        async with tenants(tmp_path, monkeypatch) as host:
+            unread = [await open_cursor(host.shop) for _ in range(8)]
+            assert all(unread)
+            assert await open_cursor(host.blog)  # this needs the host's only slot
+
+    asyncio.run(case())
