@@ -60,6 +60,7 @@ class Cursor:
         self.arraysize, self.lastrowid = 1, cast("int | None", None)
         self._closed = False
         self._rows: Batch = []
+        self._next: int = 0
         self._later: LaterBatches | None = None
         self._forget()
         if rows is not None:
