@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final
+from itertools import chain
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from rich.console import Group, RenderableType
@@ -17,27 +19,31 @@ from rich.text import Text
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.patterns import matches
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of
+from raylite.policies.status import ActorStatus, with_current_lag
+from raylite.policies.system import REGISTRY, database_of
+from raylite.router.cli.keyboard import quit_key
 from raylite.router.cli.progress import console
-from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.wording import UNCOUNTED_READS, counted, fault_tolerance, not_responding, printable
+from raylite.router.cli.wording import counted, fault_tolerance, not_responding, printable
 
-_FRAME = 8
+if TYPE_CHECKING:
+    from raylite.router.cli.session import SystemStatus
+
+_FRAME = 7
 """Lines that are neither a database nor a problem."""
 _NOTE_WIDTH = 80
 """Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
 LOAD_COLUMNS: Final = {
-    "database": "The name of the database. `registry` is raylite's internal catalogue of databases. "
+    "database": "The name of the database. "
     "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
     "primary": "The region of the primary, or its host if it runs in one.",
-    "queries per s": "The queries per second on the primary and all replicas.",
+    "queries per s": "The queries per second on the primary and all replicas, including in-process reads.",
     "% from replicas": "The share of the queries that replicas served.",
-    "latency (ms)": "The mean time from the arrival of a query at an actor until its response.",
+    "latency (ms)": "The mean time from the arrival of a query at an actor until its response. "
+    "An in-process read counts with the time that SQLite took.",
     "rows read/s": "The estimated number of rows read per second.",
     "rows written/s": "The number of rows written per second.",
     "failed per s": "The queries per second that failed or were rejected.",
-    "max lag (ms)": "The replication lag of the slowest replica.",
+    "max lag (ms)": "The replication lag of the slowest replica. 0 if all replicas have caught up.",
 }
 """The columns of the table, as `--help` explains them."""
 _HEADERS: Final = (
@@ -87,7 +93,7 @@ def rates(
     earlier = {(one.actor, one.pid): one.work for one in before}
     found: list[Rate] = []
     for one in now:
-        if one.role in ("primary", "replica", "host"):
+        if one.role in ("primary", "replica", "host") and one.actor != REGISTRY:
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
             if (
                 new.queries < old.queries or new.refused < old.refused
@@ -107,9 +113,13 @@ def rates(
 
 def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[Rate]:
     """Return the rates of the dedicated actors, the hosts and the sampled guests."""
-    found = rates(before.actors, now.actors, elapsed)
+    everything = chain(now.actors, *now.guests.values())  # a guest's primary may run in a different host
+    current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
+    found = rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
     for host, guests in now.guests.items():
-        found += rates(before.guests.get(host, ()), guests, elapsed, host)
+        found += rates(
+            before.guests.get(host, ()), (current[one.actor, one.pid] for one in guests), elapsed, host
+        )
     return found
 
 
@@ -143,7 +153,7 @@ def shown(
     system: SystemStatus, busiest: list[Load], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
     """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
-    trouble = [not_responding(one) for one in system.missing]
+    trouble = [not_responding(one, system.starting) for one in system.missing]
     trouble += [f"{one.actor}: {printable(problem)}" for one in system.actors for problem in one.problems]
     lines = [_line(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
@@ -164,7 +174,7 @@ def shown(
         )  # fmt: skip
     inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
-    notes = [*textwrap.wrap(fault_tolerance(system.tolerated_nodes), _NOTE_WIDTH), UNCOUNTED_READS]
+    notes = textwrap.wrap(fault_tolerance(system.tolerated_nodes), _NOTE_WIDTH)
     return Group(_line(head), *lines, *map(_line, notes), "", table)
 
 
@@ -173,14 +183,14 @@ def _line(text: str, style: str = "") -> Text:
 
 
 def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
-    """Shows it until Ctrl-C; where nobody looks, once."""
+    """Redraw the view until the user presses `q` or Ctrl-C. If the output is not a terminal, print it once."""
     before, began = ask(), time.monotonic()
     with (
         suppress(KeyboardInterrupt),
+        quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
         Live(console=console, screen=console.is_terminal, auto_refresh=False) as live,
     ):
-        while True:
-            time.sleep(seconds)  # rates are of the time between two looks
+        while not wait_for_quit(seconds):
             try:
                 now, at = ask(), time.monotonic()
             except Error as error:  # the registry is failing over, say

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import pty
+import termios
 from io import StringIO
 
 import msgspec
@@ -9,6 +12,7 @@ import pytest
 from rich.console import Console
 
 from raylite.policies.status import ActorStatus, Work
+from raylite.router.cli.keyboard import quit_key
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.top import LOAD_COLUMNS, Load, loads, rates, shown, system_rates, total_queries
 
@@ -98,10 +102,9 @@ def test_notes_are_complete_in_80_columns() -> None:
     actors = (copy("primary:shop", Work()), ActorStatus("registry", "primary", "weur", 2, "open"))
     head, *lines = frame(SystemStatus(actors, (), 2, asleep=3))
     assert head.endswith("0 queries/s, 4 databases (3 hibernating)")
-    assert " ".join(lines[:3]) == (
+    assert " ".join(lines[:2]) == (
         "Committed data survives the loss of any 2 nodes. Losing Ray's head node stops all databases after about "
-        "60 s, until Ray and raylite are started again. "
-        "In-process reads (a client reading a replica on its own node) are not counted."
+        "60 s, until Ray and raylite are started again."
     )
     assert (
         frame(SystemStatus(actors, (), 0))[1]
@@ -113,3 +116,32 @@ def test_help_names_the_columns_as_the_table_does() -> None:
     lines = frame(SystemStatus((), (), 0))
     headers = " ".join(lines[lines.index("") + 1 :][:2])
     assert sorted(headers.split()) == sorted(" ".join(LOAD_COLUMNS).split())
+
+
+def test_registry_is_not_listed_as_a_database() -> None:
+    def system(queries: int) -> SystemStatus:
+        registry = ActorStatus("registry", "primary", "weur", 2, "open", work=Work(queries))
+        return SystemStatus((registry, copy("primary:registry", Work(2 * queries))), (), 0)
+
+    assert [(one.database, one.queries) for one in loads(system_rates(system(0), system(5), 1.0))] == [
+        ("registry", 10)
+    ]
+
+
+def test_guest_that_has_caught_up_shows_no_lag() -> None:
+    primary = ActorStatus("primary:shop", "primary", "enam", 1, "open", bookmark="2")
+    replica = ActorStatus("replica:shop:weur", "replica", "weur", 2, "serving", bookmark="2", lag_ms=6672.5)
+    system = SystemStatus((), (), 0, guests={"host:enam:0": [primary], "host:weur:0": [replica]})
+    assert [one.lag_ms for one in loads(system_rates(system, system, 1.0))] == [0]
+
+
+def test_q_quits_and_the_terminal_is_restored() -> None:
+    ours, theirs = pty.openpty()
+    with open(ours, "wb"), open(theirs) as keyboard:
+        mode = termios.tcgetattr(theirs)
+        with quit_key(keyboard) as wait:
+            os.write(ours, b"x")
+            assert not wait(0.01)
+            os.write(ours, b"q")
+            assert wait(30)
+        assert termios.tcgetattr(theirs) == mode
