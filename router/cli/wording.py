@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-UNCOUNTED_READS: Final = "In-process reads (a client reading a replica on its own node) are not counted."
 ACTOR_COLUMNS: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
     "lag (ms)": "How far a replica is behind its primary. 0 if it has caught up.",

@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from nicegui import ui
 
@@ -17,27 +17,35 @@ from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
 from raylite.router.cli.top import Load, Rate, total_queries
-from raylite.router.cli.ui.parts import (
-    GRAY,
-    draw,
-    figure,
-    frame,
-    grid_of,
-    lines,
-    show_problems,
-)
+from raylite.router.cli.ui.downloads import Downloads
+from raylite.router.cli.ui.grids import STYLE, Grid, number_column, text_column
+from raylite.router.cli.ui.parts import FIELD, GRAY, draw, figure, frame, lines, show_problems, toolbar
+from raylite.router.cli.ui.queries_tab import QueriesTab
+from raylite.router.cli.ui.schema_tab import SchemaTab
+from raylite.router.cli.ui.sql_tab import SqlTab
+from raylite.router.cli.ui.tables_tab import TablesTab
+from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.cli.ui.watched import Watched
-from raylite.router.cli.ui.work import console, queries, table_names, tables, time_travel
-from raylite.router.cli.wording import UNCOUNTED_READS, fault_tolerance
+from raylite.router.cli.wording import fault_tolerance
 from raylite.router.client.sync import Database
 
 _EVERY: Final = 2.0
+_PANEL: Final = "w-full flex-1 gap-2"
+
+
+class _Tab(Protocol):
+    async def refresh(self) -> None:
+        """Read the tab's data. The page calls this each time the tab opens."""
 
 
 class Pages:
     """connect: gives a database by its name; regions: where those of the system are."""
 
-    def __init__(self, watched: Watched, connect: Callable[[str], Database], regions: Regions) -> None:
+    def __init__(
+        self, watched: Watched, connect: Callable[[str], Database], regions: Regions, downloads: Downloads
+    ) -> None:
+        self._downloads = downloads
+        ui.add_css(STYLE, shared=True)
         self._watched, self._connect, self._regions = watched, connect, regions
         ui.page("/", title="raylite")(self.overview)
         ui.page("/database/{name}", title="raylite", response_timeout=limits.START_SECONDS)(self.database)
@@ -46,10 +54,9 @@ class Pages:
         """All databases, the busiest first."""
         watched = self._watched
         frame("")
-        figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1")
+        figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1 empty:hidden")
         tolerance = ui.label().classes("text-sm")
-        chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-56")
-        ui.label(UNCOUNTED_READS).classes("text-xs")
+        chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-48")
         self._list()
 
         def show() -> None:
@@ -69,10 +76,11 @@ class Pages:
 
     def _list(self) -> None:
         """The searchable list of databases, one page at a time."""
-        search = ui.input("Find a database").props("clearable dense debounce=300").classes("w-64")
-        grid = ui.aggrid(grid_of(LOADS, [])).classes("w-full h-96")
-        with ui.row():
-            previous, following = ui.button("Previous").props("flat"), ui.button("Next").props("flat")
+        with toolbar():
+            search = ui.input("Find a database").props(f"{FIELD} clearable debounce=300").classes("w-64")
+            ui.space()
+            previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
+        grid = Grid(LOADS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"})
         starts, next_after = [""], ""  # the name after which each page up to the shown one starts
 
         async def show() -> None:
@@ -84,8 +92,7 @@ class Pages:
             next_after = listing.next_after
             previous.set_enabled(len(starts) > 1)
             following.set_enabled(bool(next_after))
-            grid.options["rowData"] = [_shown(load, place) for load, place in listing.rows]
-            grid.update()
+            grid.set_rows([_shown(load, place) for load, place in listing.rows])
 
         async def go_to(pages: list[str]) -> None:
             nonlocal next_after
@@ -95,63 +102,55 @@ class Pages:
         search.on_value_change(lambda: go_to([]))
         previous.on_click(lambda: go_to(starts[:-1]))
         following.on_click(lambda: go_to([*starts, next_after]) if next_after else None)
-        grid.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['data']['database']}"))
+        grid.element.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['rowId']}"))
         ui.timer(_EVERY, show)
 
     async def database(self, name: str) -> None:
         """One database."""
-        frame(name)
+        header = frame(name)
         try:
             database = await asyncio.to_thread(self._connect, name)
-            names = await asyncio.to_thread(table_names, database)
         except Error as error:
             show_problems(ui.column(), [str(error)])
             return
-        with ui.tabs().classes("w-full") as tabs:
-            for title in ("Overview", "Queries", "Tables", "SQL", "Time travel"):
-                ui.tab(title)
-        with ui.tab_panels(tabs, value="Overview").classes("w-full"):
-            with ui.tab_panel("Overview"):
-                self._copies(name)
-            with ui.tab_panel("Queries"):
-                queries(name)
-            with ui.tab_panel("Tables"):
-                await tables(database, names)
-            with ui.tab_panel("SQL"):
-                console(database)
-            with ui.tab_panel("Time travel"):
-                time_travel(database, names)
+        makers: dict[str, Callable[[], _Tab]] = {
+            "Tables": lambda: TablesTab(database, self._downloads),
+            "Schema": lambda: SchemaTab(database, self._downloads),
+            "SQL": lambda: SqlTab(database, self._downloads),
+            "Queries": lambda: QueriesTab(name),
+            "Time travel": lambda: TimeTravelTab(database, self._downloads),
+        }
+        panels = {title: ui.column().classes(_PANEL) for title in ("Overview", *makers)}
+        with panels["Overview"] as panel:
+            self._copies(name, panel)
+        _add_tabs(header, panels, makers)
 
-    def _copies(self, name: str) -> None:
+    def _copies(self, name: str, panel: ui.column) -> None:
         watched = self._watched
-        problems = ui.column().classes("w-full gap-1")
-        with ui.row().classes("w-full"):
-            world = ui.echart(self._map([])).classes("grow h-72 min-w-[18rem]")
-            grid = ui.aggrid(grid_of(COPIES, [])).classes("grow h-72 min-w-[18rem]")
+        problems = ui.column().classes("w-full gap-1 empty:hidden")
+        with ui.row().classes("w-full items-stretch"):
+            world = ui.echart(self._map([])).classes("flex-1 self-center h-48 min-w-[18rem]")
+            with ui.column().classes("flex-[2.6] min-w-[18rem]"):
+                grid = Grid(COPIES, **{":getRowId": "p => p.data.actor"})
         charts: dict[str, Callable[[Rate], float]] = {
             "Queries per second": lambda one: one.queries,
             "Mean latency (ms)": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
             "Rows read per second": lambda one: one.read,
             "Rows written per second": lambda one: one.written,
         }
-        with ui.row().classes("w-full"):
+        with ui.element().classes("w-full flex-1 grid grid-cols-1 md:grid-cols-2 gap-4"):
             drawn = {
-                title: ui.echart(lines(title, {})).classes("grow h-56 min-w-[18rem]") for title in charts
+                title: ui.echart(lines(title, {})).classes("h-full min-h-[13rem] [contain:size]")
+                for title in charts
             }
-        ui.label(UNCOUNTED_READS).classes("text-xs")
 
         def show() -> None:
             copies = watched.copies(name)
+            if not panel.visible:
+                return
             show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
             draw(world, self._map(copies))
-            grid.options["rowData"] = [
-                {
-                    "role": one.role, "region": one.region, "state": one.state, "queries": one.work.queries,
-                    "lag": None if one.lag_ms is None else round(one.lag_ms, 1), "bookmark": one.bookmark,
-                }
-                for one in copies
-            ]  # fmt: skip
-            grid.update()
+            grid.set_rows([_copy_row(one) for one in copies])
             for title, value in charts.items():
                 draw(drawn[title], lines(title, watched.series(name, value)))
 
@@ -186,15 +185,54 @@ WORLD: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
 
 
 LOADS: Final = (
-    ("database", "database"), ("region", "primary region"), ("place", "runs in"), ("queries", "queries/s"),
-    ("near", "% from replicas"),
-    ("ms", "mean latency (ms)"), ("read", "rows read/s"), ("written", "rows written/s"), ("failed", "failed/s"),
-    ("lag", "max lag (ms)"),
-)  # fmt: skip
+    text_column("database", "database", flex=2, minWidth=160),
+    text_column("region", "primary region", minWidth=140),
+    text_column("place", "runs in"),
+    number_column("queries", "queries/s"),
+    number_column("near", "% from replicas"),
+    number_column("ms", "latency (ms)"),
+    number_column("read", "rows read/s"),
+    number_column("written", "rows written/s"),
+    number_column("failed", "failed/s"),
+    number_column("lag", "max lag (ms)"),
+)
 COPIES: Final = (
-    ("role", "role"), ("region", "region"), ("state", "state"), ("queries", "queries"), ("lag", "lag (ms)"),
-    ("bookmark", "bookmark"),
-)  # fmt: skip
+    text_column("role", "role", minWidth=90),
+    text_column("region", "region", minWidth=90),
+    text_column("state", "state"),
+    number_column("queries", "queries"),
+    number_column("lag", "lag (ms)"),
+    text_column("bookmark", "bookmark", flex=5, minWidth=280),
+)
+
+
+def _add_tabs(
+    header: ui.header, panels: Mapping[str, ui.column], makers: Mapping[str, Callable[[], _Tab]]
+) -> None:
+    """Show one panel at a time. A tab is built when it first opens, so a closed tab runs no query."""
+    built: dict[str, _Tab] = {}
+
+    async def open_tab() -> None:
+        title = str(tabs.value)
+        with panels[title]:
+            if title in makers and title not in built:
+                built[title] = makers[title]()
+            if title in built:
+                await built[title].refresh()
+
+    with header, ui.tabs().props("no-caps").classes("max-w-full") as tabs:
+        for title, panel in panels.items():
+            ui.tab(title)
+            panel.bind_visibility_from(tabs, "value", value=title)
+    tabs.set_value("Overview")
+    tabs.on_value_change(open_tab)
+
+
+def _copy_row(one: ActorStatus) -> dict[str, object]:
+    return {
+        "actor": one.actor, "role": one.role, "region": one.region, "state": one.state, "queries": one.work.queries,
+        "lag": None if one.lag_ms is None else round(one.lag_ms, 1), "bookmark": one.bookmark,
+    }  # fmt: skip
 
 
 def _shown(one: Load, place: str) -> dict[str, object]:

@@ -12,54 +12,37 @@ from typing import Any, Final, TypeVar
 from nicegui import ui
 
 from raylite.policies.errors import Error
-from raylite.router.cli.results import ResultTable
-from raylite.router.cli.ui.rows import Row, cell
 
 T = TypeVar("T")
-ROWID: Final = "(rowid)"
 GRAY: Final = "#8888"
+FIELD: Final = "dense outlined options-dense"
+"""The Quasar props of input fields."""
 
 
-Columns = Sequence[tuple[str, str]]
-
-
-def grid_of(columns: Columns, rows: Sequence[object]) -> dict[str, Any]:
-    """What a grid shows: columns as (field, title)."""
-    defined = [{"field": field, "headerName": title} for field, title in columns]
-    return {
-        "columnDefs": defined,
-        "rowData": rows,
-        "suppressFieldDotNotation": True,  # a column may have a dot in its name
-        "defaultColDef": {"flex": 1, "minWidth": 110, "resizable": True, "sortable": True},
-    }
-
-
-def rows_grid(rows: Sequence[Row], *, editable: bool = False) -> ui.aggrid:
-    """A grid of rows, in which values can be changed if it is editable."""
-    columns = list(rows[0]) if rows else []
-    options = grid_of(
-        [(name, name) for name in columns], [{name: cell(row[name]) for name in columns} for row in rows]
-    )
-    options["defaultColDef"]["editable"] = editable
-    for column in options["columnDefs"]:
-        if column["field"] == ROWID:
-            column["editable"] = False
-    return ui.aggrid(options, auto_size_columns=False).classes("w-full h-80")
-
-
-def result_grid(table: ResultTable) -> ui.aggrid:
-    """Show a query result. Fields are numbered, because columns may share a name."""
-    columns = [(str(index), name) for index, name in enumerate(table.columns)]
-    rows = [{str(index): cell(value) for index, value in enumerate(row)} for row in table.rows]
-    return ui.aggrid(grid_of(columns, rows), auto_size_columns=False).classes("w-full h-80")
-
-
-def frame(name: str) -> None:
-    """What all pages have above."""
+def frame(name: str) -> ui.header:
+    """Add the header and return it. The rest of the page is a column that fills the window."""
     ui.dark_mode(None)
-    with ui.header().classes("items-center gap-4 py-2"):
+    ui.query(".q-page").classes("flex flex-col")
+    ui.query(".nicegui-content").classes("flex-1 gap-2 p-3")
+    with ui.header().classes("items-center gap-x-4 gap-y-0 py-0 min-h-12") as header:
         ui.link("raylite", "/").classes("text-lg font-bold text-white no-underline")
         ui.label(name).classes("text-lg")
+    return header
+
+
+def toolbar() -> ui.row:
+    """Add a row for controls."""
+    return ui.row().classes("w-full items-center gap-2")
+
+
+def action(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
+    """Add a button to a toolbar."""
+    return ui.button(title, icon=icon, on_click=on_click).props("flat dense no-caps").classes("px-2")
+
+
+def table_select() -> ui.select:
+    """Add a searchable list of tables, without options yet."""
+    return ui.select([], label="Table", with_input=True).props(FIELD).classes("w-64")
 
 
 def figure(value: str, title: str) -> None:
@@ -82,11 +65,17 @@ def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str,
     line = {"type": "line", "showSymbol": False}
     return {
         "animation": False,
-        "title": {"text": title, "textStyle": {"fontSize": 12, "color": "#888"}},
+        "title": {
+            "text": title,
+            "left": 0,
+            "top": 6,
+            "padding": 0,
+            "textStyle": {"fontSize": 12, "color": "#888"},
+        },
         "legend": {"bottom": 0, "textStyle": {"color": "#888"}, "type": "scroll"},
         "tooltip": {"trigger": "axis"},
-        "grid": {"left": 48, "right": 12, "top": 28, "bottom": 48},
-        "xAxis": {"type": "time"},
+        "grid": {"left": 48, "right": 12, "top": 32, "bottom": 48},
+        "xAxis": {"type": "time", "axisLabel": {"hideOverlap": True}},
         "yAxis": {"type": "value", "splitLine": {"lineStyle": {"color": GRAY}}},
         "series": [{**line, "name": name, "data": points} for name, points in series.items()],
     }
@@ -103,6 +92,7 @@ async def tried(work: Callable[[], T]) -> T | None:
     """What it comes to, outside the event loop; an error is shown, and gives None."""
     try:
         return await asyncio.to_thread(work)
-    except Error as error:
-        ui.notify(str(error), type="negative", close_button=True, timeout=0, multi_line=True)
+    except (Error, OSError) as error:
+        close = {"label": "Close", "color": "white"}
+        ui.notify(str(error), type="negative", actions=[close], timeout=0, multi_line=True)
         return None

@@ -21,6 +21,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.router.cli.session import CliSession
+from raylite.router.cli.ui.downloads import ROUTE, Downloads
 from raylite.router.cli.ui.pages import Pages
 from raylite.router.cli.ui.watched import Watched
 from raylite.router.client import api
@@ -60,7 +61,9 @@ class Locked:
 def application(watched: Watched, key: str) -> FastAPI:
     """The pages, locked with this key."""
     app = FastAPI(openapi_url=None)
-    Pages(watched, api.connect, api.settings().regions)
+    downloads = Downloads()
+    app.add_api_route(ROUTE, downloads.send)
+    Pages(watched, api.connect, api.settings().regions, downloads)
     ui.run_with(app, title="raylite", show_welcome_message=False)
     app.add_middleware(Locked, key=key)
     return app

@@ -13,8 +13,9 @@ import msgspec
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Error
+from raylite.policies.hosting import is_copy
 from raylite.policies.patterns import containing
-from raylite.policies.status import ActorStatus
+from raylite.policies.status import ActorStatus, with_current_lag
 from raylite.policies.system import database_of
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.top import Load, Rate, loads, system_rates
@@ -87,7 +88,7 @@ class Watched:
     @property
     def problems(self) -> list[str]:
         """All that is wrong, in words."""
-        missing = [not_responding(one) for one in self.status.missing]
+        missing = [not_responding(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
 
@@ -113,11 +114,8 @@ class Watched:
         if database not in self._followed:
             self._followed.append(database)
         guests = (one for some in self.status.guests.values() for one in some)
-        return [
-            one
-            for one in (*self.status.actors, *guests)
-            if one.role in ("primary", "replica") and database_of(one.actor) == database
-        ]
+        found = (one for one in (*self.status.actors, *guests) if is_copy(one.actor))
+        return [*with_current_lag(one for one in found if database_of(one.actor) == database)]
 
     def series(self, database: str, value: Callable[[Rate], float]) -> dict[str, list[tuple[float, float]]]:
         """By copy, or by region for all databases together (""): moments, milliseconds since 1970, and values."""

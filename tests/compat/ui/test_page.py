@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import pty
 import re
-import shutil
-import signal
 import subprocess
 import sys
 import termios
@@ -18,10 +16,11 @@ from io import StringIO
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
+from playwright.sync_api import Page, expect, sync_playwright
 from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
+from tests.compat.ui.browser import launched
 
 import raylite
 from raylite.router.cli.dataset import INSERT_CITY, INSERT_COUNTRY, SCHEMA, cities, countries
@@ -75,30 +74,6 @@ def use(region: str, ended: threading.Event) -> None:
             write.bind(SHANGHAI).run()
 
 
-@pytest.fixture(params=[(1440, 900, "light"), (360, 740, "dark")], ids=["wide", "narrow"])
-def page(request: pytest.FixtureRequest) -> Iterator[Page]:
-    width, height, scheme = request.param
-    with sync_playwright() as playwright:
-        browser = launched(playwright)
-        context = browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme)
-        context.set_default_timeout(20_000)
-        opened = context.new_page()
-        problems: list[str] = []
-        opened.on("pageerror", lambda error: problems.append(str(error)))
-        yield opened
-        browser.close()
-        assert not problems
-
-
-def launched(playwright: Playwright) -> Browser:
-    found = shutil.which("chromium")
-    if found is None:
-        pytest.skip("there is no chromium on the path")
-    return playwright.chromium.launch(
-        executable_path=found, args=["--no-sandbox"] if os.geteuid() == 0 else []
-    )
-
-
 def picture(request: pytest.FixtureRequest, page: Page, name: str) -> None:
     path = PICTURES / f"{name}-{request.node.callspec.id}.png"
     if request.config.getoption("--pictures") and path.exists():
@@ -106,18 +81,9 @@ def picture(request: pytest.FixtureRequest, page: Page, name: str) -> None:
         page.screenshot(path=path)
 
 
-def change(page: Page, value: str, to: str) -> None:
-    """Types another value into that cell."""
-    page.get_by_role("gridcell", name=value, exact=True).dblclick()
-    page.keyboard.press("Control+a")
-    page.keyboard.type(to)
-    page.keyboard.press("Enter")
-
-
 def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, address: str) -> None:
     page.goto(address)
     expect(page.get_by_text("No fault tolerance: losing one node can lose committed data.")).to_be_visible()
-    expect(page.get_by_text("In-process reads")).to_be_visible()
     page.get_by_role("gridcell", name="world").click()
     expect(page.get_by_role("gridcell", name="weur")).to_be_visible()
     picture(request, page, "copies")
@@ -125,26 +91,19 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
     expect(page.get_by_role("gridcell", name="SELECT name FROM cities WHERE country").first).to_be_visible()
     page.get_by_role("tab", name="Tables").click()
     expect(page.get_by_role("gridcell", name="Qarchak")).to_be_visible()
-    page.get_by_label("Table").click()
-    page.get_by_role("option", name="notes").click()
-    change(page, "as it was", "new")
-    change(page, "new", "as it was")
-    expect(page.get_by_text("Saved", exact=True).first).to_be_visible()
-    change(page, "x'01'", "lost")
-    expect(page.get_by_text("Not saved: blobs, very long strings and very large integers")).to_be_visible()
     page.get_by_role("tab", name="SQL").click()
     page.get_by_role("button", name="Run").click()
-    expect(page.get_by_text("Served by replica:world:enam in enam: 5 rows returned")).to_be_visible()
+    expect(page.get_by_text("1 statement on primary:world: 5 rows returned")).to_be_visible()
     page.get_by_role("tab", name="Time travel").click()
-    page.get_by_role("button", name="Show restore points").click()
+    expect(page.get_by_label("Time (UTC) or bookmark")).not_to_be_empty()
     page.get_by_role("button", name="Compare with now").click()
-    expect(page.get_by_text("Changed since then: 1 row", exact=True)).to_be_visible()
+    expect(page.get_by_text("0 rows deleted, 0 added, 1 changed")).to_be_visible()
     fork = f"copy-{request.node.callspec.id}"
-    page.get_by_role("button", name="Fork from this time").click()
+    page.get_by_role("button", name="Fork from this point").click()
     page.get_by_label("Name of the new database").fill("dismissed")
     page.keyboard.press("Escape")
     expect(page.get_by_label("Name of the new database")).to_be_hidden()
-    page.get_by_role("button", name="Fork from this time").click()
+    page.get_by_role("button", name="Fork from this point").click()
     page.get_by_label("Name of the new database").fill(fork)
     page.get_by_role("button", name="Fork", exact=True).click()
     page.wait_for_url(f"**/database/{fork}", timeout=60_000)
@@ -186,10 +145,10 @@ def last_frame(folder: Path, width: int, height: int) -> list[str]:
     written, until = b"", time.monotonic() + 30
     while written.count(b"\x1b[H") < 4 and time.monotonic() < until:
         written += os.read(ours, 1 << 16)
-    process.send_signal(signal.SIGINT)
+    os.write(ours, b"q")
     with suppress(OSError):
         while os.read(ours, 1 << 16):
             pass
-    process.wait(30)
+    assert process.wait(30) == 0
     os.close(ours)
     return written.decode().split("\x1b[H")[-2].replace("\r", "").split("\n")

@@ -14,7 +14,6 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.ui.rows import Row, cell, difference
 from raylite.router.cli.ui.serving import COOKIE, Locked
 from raylite.router.cli.ui.watched import SHOWN, Watched
 
@@ -78,21 +77,6 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
 
 def entry(name: str) -> DatabaseEntry:
     return DatabaseEntry(f"id of {name}", name, None, "enam", (), "disabled", 0)
-
-
-def test_two_states_differ_by_what_came_went_and_changed() -> None:
-    before: list[Row] = [{"id": 1, "a": "x"}, {"id": 2, "a": "y"}, {"id": 3, "a": "z"}]
-    after: list[Row] = [{"id": 2, "a": "y"}, {"id": 3, "a": "new"}, {"id": 4, "a": "w"}]
-    found = difference(before, after, ["id"])
-    assert (found.removed, found.added) == ([before[0]], [after[2]])
-    assert found.changed == [(before[2], after[1])]
-
-
-def test_values_are_shown_as_a_browser_can() -> None:
-    assert [cell(one) for one in (None, 1, 0.5, "a", b"\x01\xff")] == [None, 1, 0.5, "a", "x'01ff'"]
-    assert cell(1 << 60) == str(1 << 60)
-    assert "(9000 characters)" in str(cell("x" * 9000))
-    assert "(9000 bytes)" in str(cell(bytes(9000)))
 
 
 def test_only_who_has_the_key_is_let_in() -> None:

@@ -1,0 +1,76 @@
+"""Dialogs that ask the user before a change."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from nicegui import ui
+
+from raylite.policies.errors import Error
+from raylite.policies.query import Value
+from raylite.router.cli.ui.parts import FIELD, show_problems
+from raylite.router.cli.ui.table_sql import Table
+from raylite.router.cli.ui.values import INPUT_HINT, parse
+
+
+async def confirm(question: str, verb: str) -> bool:
+    """Return whether the user confirms a destructive action."""
+    with ui.dialog() as dialog, ui.card():
+        ui.label(question).classes("[overflow-wrap:anywhere]")
+        _buttons(dialog, verb, lambda: dialog.submit(True), "negative")
+    return bool(await _answer(dialog))
+
+
+async def ask_for_text(label: str, verb: str) -> str:
+    """Return the text that the user enters, or "" if the user cancels."""
+    with ui.dialog() as dialog, ui.card():
+        field = ui.input(label).props(f"{FIELD} autofocus").classes("w-64")
+        _buttons(dialog, verb, lambda: dialog.submit(field.value))
+    return str(await _answer(dialog) or "")
+
+
+async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
+    """Return the result of `insert`, or None if the user cancels. After an error the dialog keeps its values."""
+
+    async def submit() -> None:
+        if not button.enabled:  # a double click
+            return
+        button.enabled = False
+        values = {one.name: parse(field.value, is_text=one.is_text) for one, field in fields if field.value}
+        try:
+            dialog.submit(await asyncio.to_thread(insert, values))
+        except Error as error:
+            show_problems(problems, [str(error)])
+            button.enabled = True
+
+    with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-[32rem] gap-2 flex-nowrap"):
+        ui.label(f"Add a row to {table.name}").classes("text-lg")
+        ui.label(f"An empty field gets the column's default. {INPUT_HINT}").classes("text-xs opacity-70")
+        fields = [
+            (one, ui.input(f"{one.name} {one.type}".strip(), placeholder=one.default))
+            for one in table.columns
+            if not one.is_generated
+        ]
+        for _, field in fields:
+            field.props(f"{FIELD} stack-label").classes("w-full").on("keydown.enter", submit)
+        problems = ui.column().classes("w-full empty:hidden")
+        button = _buttons(dialog, "Add", submit)
+    changes = await _answer(dialog)
+    return changes if isinstance(changes, int) else None
+
+
+def _buttons(dialog: ui.dialog, verb: str, submit: Callable[[], object], color: str = "primary") -> ui.button:
+    with ui.row().classes("w-full justify-end"):
+        ui.button("Cancel", on_click=lambda: dialog.submit(None)).props("flat no-caps")
+        return ui.button(verb, on_click=submit, color=color).props("no-caps")
+
+
+async def _answer(dialog: ui.dialog) -> object:
+    answer = await dialog
+    if not dialog.is_deleted:
+        dialog.delete()
+    return answer

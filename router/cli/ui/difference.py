@@ -1,0 +1,70 @@
+"""Compares the rows of a table at two points in time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raylite.policies.errors import NotAllowed
+from raylite.policies.query import Value
+from raylite.router.cli.ui.table_sql import Source, describe, fetch
+from raylite.router.cli.ui.values import display
+
+COMPARED_ROWS: Final = 50_000
+
+_Rows = dict[tuple[Value, ...], dict[str, Value]]
+
+
+@dataclass(frozen=True)
+class Difference:
+    """The rows that differ.
+
+    Attributes:
+        columns: The names of the table's columns, at either time.
+        rows: Each row starts with `deleted`, `added` or `changed`. A changed value reads `old → new`.
+        is_partial: Whether only the first `COMPARED_ROWS` rows were compared.
+    """
+
+    columns: list[str]
+    rows: list[list[Value]]
+    is_partial: bool
+
+
+def compare(before: Source, after: Source, table: str) -> Difference:
+    """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
+    (old_names, old), (new_names, new) = _read(before, table), _read(after, table)
+    names = [*dict.fromkeys((*new_names, *old_names))]
+    is_old_cut, is_new_cut = len(old) == COMPARED_ROWS, len(new) == COMPARED_ROWS
+    # A row after the last common one may lie just beyond the part that was read from the other side.
+    if is_new_cut:
+        _drop_unmatched_tail(old, new)
+    if is_old_cut:
+        _drop_unmatched_tail(new, old)
+    rows: list[list[Value]] = [
+        ["deleted", *map(row.get, names)] for key, row in old.items() if key not in new
+    ]
+    rows += [["added", *map(row.get, names)] for key, row in new.items() if key not in old]
+    rows += [
+        ["changed", *(_change(row.get(name), new[key].get(name)) for name in names)]
+        for key, row in old.items()
+        if key in new and any(row.get(name) != new[key].get(name) for name in names)
+    ]
+    return Difference(names, rows, is_old_cut or is_new_cut)
+
+
+def _read(source: Source, name: str) -> tuple[list[str], _Rows]:
+    table = describe(source, name)
+    if not table.key:
+        raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
+    names, split = [one.name for one in table.columns], len(table.key)
+    rows = fetch(source, table.keyed_rows(COMPARED_ROWS))
+    return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
+
+
+def _drop_unmatched_tail(rows: _Rows, other: _Rows) -> None:
+    while rows and next(reversed(rows)) not in other:
+        rows.popitem()
+
+
+def _change(old: Value, new: Value) -> Value:
+    return new if old == new else f"{display(old)} → {display(new)}"

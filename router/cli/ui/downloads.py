@@ -1,0 +1,108 @@
+"""Files that the browser downloads. Each is written completely first, so a failure never yields half a file."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import codecs
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final
+
+from nicegui import ui
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+
+from raylite.router.cli.ui.parts import tried
+from raylite.router.tables.writers import CsvWriter, JsonWriter, Rows, Writer
+
+ROUTE: Final = "/download/{token}"
+SPREADSHEET: Final = "CSV for spreadsheets"
+FORMATS: Final = {"CSV": "csv", SPREADSHEET: "csv", "JSON": "json", "JSON Lines": "jsonl"}
+"""The formats for rows, with their file suffixes."""
+WAITING_FILES: Final = 8
+"""Files that the browser has not fetched yet. A further file replaces the oldest."""
+_CHUNK_BYTES: Final = 1 << 20
+
+
+class Downloads:
+    """Holds each file, already unlinked, until the browser fetches it once."""
+
+    def __init__(self) -> None:
+        self._files: dict[str, BinaryIO] = {}
+
+    async def offer(self, filename: str, write: Callable[[Path], object]) -> None:
+        """Write a file on another thread, and make the browser download it. Show an error on the page."""
+        file = await tried(partial(_written, filename.rpartition(".")[2], write))
+        if file is None:
+            return
+        if len(self._files) >= WAITING_FILES:
+            self._files.pop(next(iter(self._files))).close()
+        token = secrets.token_urlsafe(16)
+        self._files[token] = file
+        ui.download.from_url(ROUTE.format(token=token), filename)
+
+    async def send(self, token: str) -> Response:
+        """Handle the request for a file."""
+        file = self._files.pop(token, None)
+        if file is None:
+            return PlainTextResponse("This download has expired. Start it again from the page.\n", 404)
+        return StreamingResponse(_chunks(file), media_type="application/octet-stream")
+
+
+def _written(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
+    with TemporaryDirectory(prefix="raylite-") as folder:
+        path = Path(folder, f"download.{suffix}")
+        write(path)
+        return path.open("rb")
+
+
+def _chunks(file: BinaryIO) -> Iterator[bytes]:
+    with file:
+        yield from iter(partial(file.read, _CHUNK_BYTES), b"")
+
+
+def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
+    """Write rows in one of `FORMATS`, as `raylite export` does."""
+    with path.open("wb") as file:
+        if form == SPREADSHEET:
+            file.write(codecs.BOM_UTF8)
+        writer: Writer = (
+            CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET)
+            if FORMATS[form] == "csv"
+            else JsonWriter(file, _numbered(columns), as_lines=FORMATS[form] == "jsonl")
+        )
+        for rows in batches:
+            writer.write(rows)
+        writer.finish(lambda: None)
+
+
+def _numbered(columns: Sequence[str]) -> list[str]:
+    """Number repeated names, because a JSON object would keep only one of their values."""
+    names: list[str] = []
+    for name in columns:
+        numbered = (f"{name}_{number}" for number in count(2))
+        names.append(
+            next(one for one in numbered if one not in (*names, *columns)) if name in names else name
+        )
+    return names
+
+
+def download_button(choices: Iterable[str], download: Callable[[str], Awaitable[None]]) -> ui.dropdown_button:
+    """Add a menu of downloads, which shows a spinner while the file is written."""
+
+    async def start(choice: str) -> None:
+        button.props("loading")
+        try:
+            await download(choice)
+        finally:
+            button.props(remove="loading")
+
+    with ui.dropdown_button("Download", auto_close=True).props("flat dense no-caps") as button:
+        for choice in choices:
+            ui.item(choice, on_click=partial(start, choice))
+    return button

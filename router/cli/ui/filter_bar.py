@@ -1,0 +1,59 @@
+"""The controls that add and remove the filters of a table."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from nicegui import ui
+
+from raylite.router.cli.ui.parts import FIELD, action, toolbar
+from raylite.router.cli.ui.table_sql import OPERATORS, Column, Filter
+
+
+class FilterBar:
+    """Calls `on_change` after each change of the filters.
+
+    Attributes:
+        applied: The filters. A row must match all of them.
+    """
+
+    def __init__(self, on_change: Callable[[], Awaitable[None]]) -> None:
+        self._on_change = on_change
+        self._columns: dict[str, Column] = {}
+        self.applied: tuple[Filter, ...] = ()
+        with toolbar():
+            self._column = ui.select([], label="Column").props(FIELD).classes("w-48")
+            self._operator = ui.select([*OPERATORS], label="Operator", value="=").props(FIELD).classes("w-36")
+            self._value = ui.input("Value").props(FIELD).classes("w-56").on("keydown.enter", self._add)
+            self._value.bind_enabled_from(self._operator, "value", lambda name: "?" in OPERATORS[name])
+            action("Add filter", "filter_alt", self._add)
+            self._chips = ui.row().classes("gap-0")
+
+    def reset(self, columns: Sequence[Column]) -> None:
+        """Offer different columns, and remove all filters without a call of `on_change`."""
+        self._columns = {one.name: one for one in columns}
+        self._column.set_options([*self._columns], value=next(iter(self._columns), None))
+        self._set(())
+
+    async def _add(self) -> None:
+        if self._column.value in self._columns:
+            added = Filter(self._columns[self._column.value], self._operator.value, self._value.value or "")
+            self._set((*self.applied, added))
+            self._value.value = ""
+            await self._on_change()
+
+    async def _remove(self, removed: Filter) -> None:
+        self._set([one for one in self.applied if one != removed])
+        await self._on_change()
+
+    def _set(self, filters: Sequence[Filter]) -> None:
+        self.applied = tuple(dict.fromkeys(filters))
+        self._chips.clear()
+        with self._chips:
+            for one in self.applied:
+                chip = ui.chip(str(one), removable=True, on_value_change=partial(self._remove, one))
+                chip.props("outline").classes("max-w-xs")

@@ -1,0 +1,198 @@
+"""Grids that fill the window, and the buttons that page through their rows."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final
+
+from nicegui import ui
+
+from raylite.policies.query import Value
+from raylite.router.cli.ui.table_sql import Column, Sort
+from raylite.router.cli.ui.values import display, editable_text, kind_of
+
+PAGE_ROWS: Final = 100
+STYLE: Final = """
+.nicegui-aggrid { position: relative }
+.nicegui-aggrid .ag-root-wrapper { position: absolute; inset: 0 }
+.ag-cell.cell-null, .ag-cell.cell-blob { color: #888; font-style: italic }
+.ag-cell.cell-number { text-align: right; font-variant-numeric: tabular-nums }
+.ag-cell.cell-text { white-space: pre }
+.ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
+"""
+_CELL: Final = "p.data.cells[p.colDef.colId]"
+_DATA_COLUMN: Final = {
+    ":comparator": "() => 0",  # the rows arrive in order
+    ":valueGetter": f"p => {_CELL}.edit ?? {_CELL}.text",
+    ":valueFormatter": f"p => {_CELL}.text",
+    ":equals": "() => false",  # NULL and the text NULL can have the same value
+    ":editable": f"p => {_CELL}.edit !== null",
+    "cellClassRules": {
+        f":cell-{kind}": f"p => {_CELL}.kind === '{kind}'" for kind in ("null", "number", "text", "blob")
+    },
+    ":cellEditorSelector": f"""p => {_CELL}.edit.includes('\\n')
+        ? {{component: 'agLargeTextCellEditor', popup: true, params: {{maxLength: 1e6}}}}
+        : {{component: 'agTextCellEditor'}}""",
+    ":suppressKeyboardEvent": "p => !p.editing && ['Delete', 'Backspace'].includes(p.event.key)",
+}
+
+
+def text_column(field: str, title: str, **options: object) -> dict[str, object]:
+    """Define a column of a `Grid` that wraps long text and shares the spare width."""
+    wrapping = {"wrapText": True, "autoHeight": True, "cellClass": "cell-wrapped", "flex": 1, "minWidth": 110}
+    return {"field": field, "headerName": title, **wrapping, **options}
+
+
+def number_column(field: str, title: str) -> dict[str, object]:
+    """Define a column of a `Grid` that is as wide as its title."""
+    shown = "p => p.value?.toLocaleString('en-US') ?? ''"
+    width = max(100, 7 * len(title) + 50)
+    return {
+        "field": field,
+        "headerName": title,
+        "type": "rightAligned",
+        "width": width,
+        ":valueFormatter": shown,
+    }
+
+
+class Grid:
+    """An AG Grid whose rows can be replaced without losing the scroll position, sorting and column widths."""
+
+    def __init__(self, columns: Sequence[Mapping[str, object]], /, **options: object) -> None:
+        self._rows: Sequence[Mapping[str, object]] = ()
+        defaults = {
+            "columnDefs": [*columns],
+            "rowData": [],
+            "rowHeight": 30,
+            "headerHeight": 34,
+            "animateRows": False,
+            "enableCellTextSelection": True,
+            "ensureDomOrder": True,
+            "defaultColDef": {"cellDataType": False},
+        }
+        self.element = ui.aggrid(defaults | options, auto_size_columns=False)
+        self.element.classes("w-full flex-1 h-auto min-h-[14rem]")
+        self.element.on("gridReady", self._send_rows, [])
+
+    def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
+        """Replace the rows."""
+        self._rows = rows
+        self._send_rows()
+
+    def _send_rows(self) -> None:
+        self.element.run_grid_method("setGridOption", "rowData", [*self._rows])
+
+
+class DataGrid(Grid):
+    """A grid of SQLite values. It shows rows in the order in which it gets them, and only reports a request to sort."""
+
+    def __init__(self, on_sort: Callable[[Sort | None], Awaitable[None]]) -> None:
+        super().__init__(
+            (),
+            defaultColDef={"cellDataType": False, **_DATA_COLUMN},
+            suppressMultiSort=True,
+            readOnlyEdit=True,
+            stopEditingWhenCellsLoseFocus=True,
+            **{":getRowId": "p => p.data.id"},
+        )
+        self._columns: Sequence[Column] = ()
+        self._is_editable = False
+        self._api = f"getElement({self.element.id}).api"
+
+        def sort(event: Any) -> Awaitable[None]:
+            column = event.args["column"]
+            return on_sort(Sort(int(column["colId"]), column["sort"] == "desc") if column else None)
+
+        sorted_column = f"{self._api}.getColumnState().find(one => one.sort) ?? null"
+        self.element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
+
+    def on_selection(self, handler: Callable[[list[str]], object]) -> None:
+        """Call the handler with the ids of the selected rows whenever they change."""
+        ids = f"() => emit({{ids: {self._api}.getSelectedRows().map(row => row.id)}})"
+        self.element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
+
+    def reset(
+        self, columns: Sequence[Column], rows: Mapping[str, Sequence[Value]], *, editable: bool = False
+    ) -> None:
+        """Show different columns, with widths that suit these rows. The rows are keyed by their ids."""
+        self._columns, self._is_editable = columns, editable
+        self._rows = self._encode(rows)  # the browser builds a new grid, which asks for them
+        self.element.options["columnDefs"] = [
+            {
+                "colId": str(index),
+                "headerName": column.name,
+                "headerTooltip": f"{column.name} {column.type}".strip(),
+                "width": _width(column.name, [row[index] for row in rows.values()]),
+            }
+            for index, column in enumerate(columns)
+        ]
+        self.element.options.pop("rowSelection", None)
+        if editable:
+            self.element.options["rowSelection"] = {"mode": "multiRow"}
+        self.element.update()
+
+    def show(self, rows: Mapping[str, Sequence[Value]]) -> None:
+        """Show different rows of the same columns."""
+        self.set_rows(self._encode(rows))
+
+    def scroll_to_top(self) -> None:
+        """Show the first row."""
+        if self._rows:
+            self.element.run_grid_method("ensureIndexVisible", 0)
+
+    def _encode(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
+        return [{"id": key, "cells": [*map(self._cell, self._columns, row)]} for key, row in rows.items()]
+
+    def _cell(self, column: Column, value: Value) -> dict[str, str | None]:
+        is_editable = self._is_editable and not column.is_generated
+        edit = editable_text(value, is_text=column.is_text) if is_editable else None
+        return {"text": display(value), "kind": kind_of(value), "edit": edit}
+
+
+def _width(title: str, values: Sequence[Value]) -> int:
+    longest = max(len(title) + 3, max((len(display(value)) for value in values), default=0))
+    return min(max(8 * longest + 36, 100), 520)
+
+
+class Pager:
+    """Buttons that move through pages, and a label that says which rows are shown.
+
+    Attributes:
+        offset: The number of rows before the current page.
+    """
+
+    def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
+        self.offset, self._last_offset, self._load = 0, 0, load
+        self._first = self._button("First page", "first_page", lambda: 0)
+        self._previous = self._button("Previous page", "chevron_left", lambda: self.offset - PAGE_ROWS)
+        self._next = self._button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
+        self._last = self._button("Last page", "last_page", lambda: self._last_offset)
+        self._label = ui.label().classes("text-sm")
+        self.clear()
+
+    def _button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
+        async def go() -> None:
+            self.offset = max(0, offset())
+            await self._load()
+
+        return ui.button(icon=icon, on_click=go).props(f'flat dense aria-label="{title}" title="{title}"')
+
+    def show(self, rows: int, total: int | None, *, has_more: bool) -> None:
+        """Describe the current page. `total` is None while the number of all rows is unknown."""
+        self._last_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
+        self._first.enabled = self._previous.enabled = self.offset > 0
+        self._next.enabled, self._last.enabled = has_more, has_more and total is not None
+        of_total = "" if total is None else f" of {total:,}"
+        self._label.text = (
+            f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"
+        )
+
+    def clear(self) -> None:
+        """Return to the first page, and describe no rows."""
+        self.offset = 0
+        self.show(0, None, has_more=False)
+        self._label.text = ""

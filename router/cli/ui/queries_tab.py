@@ -1,0 +1,49 @@
+"""The Queries tab: the statements that cost a database the most time."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raylite.router.cli.insights import insights
+from raylite.router.cli.ui.grids import Grid, number_column, text_column
+from raylite.router.cli.ui.parts import action, toolbar, tried
+from raylite.router.cli.ui.table_sql import OWN_QUERY
+
+_COLUMNS: Final = (
+    text_column("query", "query", flex=4, minWidth=280),
+    number_column("runs", "runs"),
+    number_column("mean", "mean (ms)"),
+    number_column("slowest", "slowest (ms)"),
+    number_column("read", "rows read"),
+    number_column("written", "rows written"),
+    text_column("scans", "full scans"),
+    text_column("index", "suggested index", flex=2, minWidth=200),
+)
+
+
+class QueriesTab:
+    """Shows what `raylite insights` prints."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        with toolbar():
+            action("Refresh", "refresh", self.refresh)
+        self._grid = Grid(_COLUMNS)
+
+    async def refresh(self) -> None:
+        """Fetch the statistics again."""
+        self._grid.set_rows(
+            [
+                {
+                    "query": one.text, "runs": one.runs, "mean": round(one.ms / one.runs, 2),
+                    "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
+                    "scans": ", ".join(one.scans), "index": one.index,
+                }
+                for one in await tried(partial(insights, self._name)) or ()
+                if not one.text.startswith(OWN_QUERY)
+            ]
+        )  # fmt: skip

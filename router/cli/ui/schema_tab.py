@@ -1,0 +1,96 @@
+"""The Schema tab: the columns, foreign keys, indexes and triggers of a table."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from nicegui import ui
+
+from raylite.router.cli.ui.downloads import Downloads, download_button
+from raylite.router.cli.ui.grids import Grid, text_column
+from raylite.router.cli.ui.parts import action, table_select, toolbar, tried
+from raylite.router.cli.ui.table_sql import Column, Source, Sql, describe, fetch, list_tables
+from raylite.router.client.sync import Database
+
+_DEFINITIONS: Final = """SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
+ORDER BY type = 'trigger', type = 'index', name"""
+_REFERENCES: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
+_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
+_EXPORTS: Final = {
+    "Schema as SQL": ("-schema.sql", False),
+    "Database as SQL": (".sql", True),
+    "Database as SQLite file": (".sqlite", True),
+}
+"""For each download, the end of the file name and whether the file has rows."""
+
+
+@dataclass(frozen=True)
+class Schema:
+    """One row for each column, and the statements that create the table with its indexes and triggers."""
+
+    columns: list[dict[str, str]]
+    sql: str
+
+
+def read_schema(source: Source, name: str) -> Schema:
+    """Return the schema of a table or view."""
+    references: dict[str, list[str]] = {}
+    for column, parent, target, on_delete in fetch(source, Sql(_REFERENCES, (name,))):
+        words = f"{parent!s}({target!s})" if target else str(parent)
+        words += "" if on_delete == "NO ACTION" else f" ON DELETE {on_delete!s}"
+        references.setdefault(str(column).lower(), []).append(words)
+    columns = [
+        {
+            "column": one.name, "type": one.type, "constraints": _constraints(one), "default": one.default or "",
+            "references": ", ".join(references.get(one.name.lower(), ())),
+        }
+        for one in describe(source, name).columns
+    ]  # fmt: skip
+    return Schema(columns, "\n\n".join(f"{sql!s};" for (sql,) in fetch(source, Sql(_DEFINITIONS, (name,)))))
+
+
+def _constraints(column: Column) -> str:
+    held = {"PRIMARY KEY": column.key_position, "NOT NULL": column.not_null, "GENERATED": column.is_generated}
+    return ", ".join(name for name, holds in held.items() if holds)
+
+
+class SchemaTab:
+    """Shows one table at a time, and offers the whole database for download."""
+
+    def __init__(self, database: Database, downloads: Downloads) -> None:
+        self._database, self._downloads = database, downloads
+        with toolbar():
+            self._choice = table_select().on_value_change(self._show)
+            action("Refresh", "refresh", self.refresh)
+            ui.space()
+            download_button(_EXPORTS, self._download)
+        self._grid = Grid([text_column(name, name) for name in _COLUMNS])
+        self._sql = ui.label().classes("w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10")
+        self._sql.classes("font-mono whitespace-pre-wrap empty:hidden")
+
+    async def refresh(self) -> None:
+        """Read the list of tables and the chosen table's schema again."""
+        if (tables := await tried(partial(list_tables, self._database))) is None:
+            return
+        chosen = self._choice.value
+        self._choice.set_options([*tables], value=chosen if chosen in tables else next(iter(tables), None))
+        if self._choice.value == chosen:  # otherwise the change has shown it
+            await self._show()
+
+    async def _show(self) -> None:
+        name = self._choice.value
+        schema = None if name is None else await tried(partial(read_schema, self._database, name))
+        if name == self._choice.value:
+            self._grid.set_rows(schema.columns if schema else ())
+            self._sql.text = schema.sql if schema else ""
+
+    async def _download(self, choice: str) -> None:
+        ending, has_rows = _EXPORTS[choice]
+        await self._downloads.offer(
+            self._database.name + ending, partial(self._database.export, data=has_rows)
+        )

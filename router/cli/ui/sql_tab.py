@@ -1,0 +1,111 @@
+"""The SQL tab: an editor and the result of its statements."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from nicegui import ui
+
+from raylite.actors.sqlite.sql_text import statements
+from raylite.policies.errors import Error, ParameterError
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.router.cli.ui.downloads import Downloads
+from raylite.router.cli.ui.parts import action, show_problems, toolbar
+from raylite.router.cli.ui.result_view import ResultView
+from raylite.router.cli.wording import counted
+from raylite.router.client.results import Result
+from raylite.router.client.sync import Database
+
+_FIRST_QUERY: Final = "SELECT name, sql FROM sqlite_schema"
+
+
+def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[list[Result], str]:
+    """Run SQL on the primary as `raylite execute` does. Return the results and a bookmark that includes them."""
+    texts, session = [*statements(sql)], database.with_session(FIRST_PRIMARY)
+    if not texts:
+        return [], ""
+    if len(texts) == 1:
+        return [session.execute(f"EXPLAIN QUERY PLAN {texts[0]}" if explain else texts[0])], session.bookmark
+    if explain:
+        raise ParameterError("a query plan needs exactly one statement", "Remove the other statements.")
+    results = database.exec(sql)
+    session.execute("SELECT 1")
+    return results, session.bookmark
+
+
+class SqlTab:
+    """Runs one statement or several. Each statement commits separately."""
+
+    def __init__(self, database: Database, downloads: Downloads) -> None:
+        self._database = database
+        self._results: list[Result] = []
+        self._editor = ui.codemirror(
+            _FIRST_QUERY,
+            language="SQLite",
+            theme="oneDark",
+            line_wrapping=True,
+            keymap={"Mod-Enter": self._run},
+        ).classes("w-full h-40 shrink-0")
+        with toolbar():
+            self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run).props("no-caps")
+            action("Show query plan", "account_tree", partial(self._run, explain=True))
+            self._choice = ui.select({}, on_change=self._show).props("dense outlined options-dense")
+            ui.space()
+            ui.label("Ctrl+Enter runs all statements. Each one commits separately.").classes(
+                "text-xs opacity-70"
+            )
+        self._problems = ui.column().classes("w-full empty:hidden")
+        self._summary = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
+        self._view = ResultView(downloads, "result")
+        self._set_results([], "")
+
+    async def refresh(self) -> None:
+        """Do nothing, because opening the tab must not run its statements."""
+
+    async def _run(self, *, explain: bool = False) -> None:
+        if not self._run_button.enabled:
+            return
+        self._run_button.enabled = False
+        self._set_results([], "")
+        show_problems(self._problems, [])
+        try:
+            self._set_results(
+                *await asyncio.to_thread(run_sql, self._database, self._editor.value, explain=explain)
+            )
+        except Error as error:
+            show_problems(self._problems, [str(error)])
+        finally:
+            self._run_button.enabled = True
+
+    def _set_results(self, results: list[Result], bookmark: str) -> None:
+        """Show the last result that has columns, and offer the others."""
+        self._results, self._summary.text = results, _summary(results, bookmark) if results else ""
+        options = {
+            index: f"Statement {index + 1}: {counted(len(one.rows), 'row')}"
+            for index, one in enumerate(results)
+            if one.columns
+        }
+        self._choice.visible = len(options) > 1
+        self._choice.set_options(options, value=max(options, default=None))
+
+    def _show(self) -> None:
+        if self._choice.value is None:
+            self._view.show((), ())
+        else:
+            result = self._results[self._choice.value]
+            self._view.show(result.columns, result.rows)
+
+
+def _summary(results: list[Result], bookmark: str) -> str:
+    meta, returned = results[-1].meta, sum(len(one.rows) for one in results)
+    changes, sqlite_ms = sum(one.meta.changes for one in results), sum(one.meta.duration for one in results)
+    return (
+        f"{counted(len(results), 'statement')} on {meta.served_by}: {counted(returned, 'row')} returned, "
+        f"{changes:,} changed, in {meta.timings.round_trip_ms:.2f} ms ({sqlite_ms:.2f} ms in SQLite). "
+        f"Bookmark: {bookmark}"
+    )

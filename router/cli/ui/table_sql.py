@@ -1,0 +1,202 @@
+"""The SQL of the data browser. Names are always quoted, and values are always bound."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raylite.policies.errors import StatementError
+from raylite.policies.query import Value
+from raylite.router.cli.ui.values import SHOWN_LENGTH, parse
+from raylite.router.client.sync import Database, Past
+from raylite.router.transfer.dump import quoted
+
+Source = Database | Past
+Key = Sequence[Value]
+
+OWN_QUERY: Final = "/* raylite ui */ "
+"""The start of the browser's own reads, which the Queries tab leaves out."""
+OPERATORS: Final = {
+    "=": "{} IS ?",
+    "≠": "{} IS NOT ?",
+    "<": "{} < ?",
+    "≤": "{} <= ?",
+    ">": "{} > ?",
+    "≥": "{} >= ?",
+    "contains": "instr(lower({}), lower(?)) > 0",
+    "starts with": "instr(lower({}), lower(?)) = 1",
+    "is NULL": "{} IS NULL",
+    "is not NULL": "{} IS NOT NULL",
+}
+_SEARCHES: Final = ("contains", "starts with")
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_HIDDEN: Final = 1
+"""The `hidden` value of a virtual table's hidden column. Generated columns have higher values."""
+_TABLES: Final = """SELECT name, type FROM pragma_table_list
+WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' ORDER BY name COLLATE NOCASE"""
+_COLUMNS: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
+FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
+
+
+class Sql(NamedTuple):
+    """A statement and its parameters."""
+
+    text: str
+    params: Sequence[Value] = ()
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column of a table or view. `key_position` is its position in the primary key, from 1, or 0."""
+
+    name: str
+    type: str = ""
+    not_null: bool = False
+    default: str | None = None
+    key_position: int = 0
+    is_generated: bool = False
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the column has TEXT affinity."""
+        declared = self.type.upper()
+        return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
+
+
+class Sort(NamedTuple):
+    """The position of the column by which rows are sorted, and the direction."""
+
+    column: int
+    descending: bool = False
+
+
+@dataclass(frozen=True)
+class Filter:
+    """A condition on a column. `operator` is a key of `OPERATORS`, and `text` is what the user typed."""
+
+    column: Column
+    operator: str
+    text: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.column.name} {self.operator} {self.text if self.params else ''}".rstrip()
+
+    @property
+    def params(self) -> tuple[Value, ...]:
+        """The parameters of the condition."""
+        if "?" not in OPERATORS[self.operator]:
+            return ()
+        return (self.text if self.operator in _SEARCHES else parse(self.text, is_text=self.column.is_text),)
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table or view. `key` has the columns that identify a row, and is empty if rows cannot be identified."""
+
+    name: str
+    columns: tuple[Column, ...]
+    key: tuple[str, ...]
+
+    def page(self, filters: Sequence[Filter], sort: Sort | None, limit: int, offset: int) -> Sql:
+        """Select the key and then the columns of some rows. Long values are cut just beyond what a cell shows."""
+        shortened = [
+            f"CASE WHEN octet_length({name}) > {SHOWN_LENGTH} THEN {_shortened(name)} ELSE {name} END"
+            for name in (_qualified(column.name) for column in self.columns)
+        ]
+        text, params = self._select([*map(_qualified, self.key), *shortened], filters, sort)
+        return Sql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
+
+    def rows(self, filters: Sequence[Filter] = (), sort: Sort | None = None) -> Sql:
+        """Select the complete values of all matching rows."""
+        return self._select([_qualified(column.name) for column in self.columns], filters, sort)
+
+    def keyed_rows(self, limit: int) -> Sql:
+        """Select the key and then the complete values of the first rows."""
+        names = (*self.key, *(column.name for column in self.columns))
+        return Sql(f"{self._select([*map(_qualified, names)], (), None).text} LIMIT ?", (limit,))
+
+    def count(self, filters: Sequence[Filter]) -> Sql:
+        """Count the matching rows."""
+        text, params = self._from(filters)
+        return Sql(f"SELECT count(*) {text}", params)
+
+    def insert(self, values: Mapping[str, Value]) -> Sql:
+        """Insert one row. Columns without a value get their defaults."""
+        names, marks = ", ".join(map(quoted, values)), ", ".join("?" * len(values))
+        row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
+        return Sql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
+
+    def update(self, key: Key, column: str, value: Value) -> Sql:
+        """Change one value of one row."""
+        assignment = f"{quoted(column)} = ?{len(key) + 1}"
+        return Sql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {self._by_key()}", (*key, value))
+
+    def delete(self, key: Key) -> Sql:
+        """Delete one row."""
+        return Sql(f"DELETE FROM {quoted(self.name)} AS t WHERE {self._by_key()}", key)
+
+    def _select(self, expressions: Sequence[str], filters: Sequence[Filter], sort: Sort | None) -> Sql:
+        # The key breaks ties. Otherwise a row could appear on two pages, or on none.
+        names = (self.columns[sort.column].name, *self.key) if sort else self.key
+        direction = " DESC" if sort and sort.descending else ""
+        order = ", ".join(_qualified(name) + direction for name in names)
+        text, params = self._from(filters)
+        return Sql(f"SELECT {', '.join(expressions)} {text}{order and f' ORDER BY {order}'}", params)
+
+    def _from(self, filters: Sequence[Filter]) -> Sql:
+        where = " AND ".join(OPERATORS[one.operator].format(_qualified(one.column.name)) for one in filters)
+        params = tuple(value for one in filters for value in one.params)
+        return Sql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
+
+    def _by_key(self) -> str:
+        # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
+        assert self.key, "only rows with a key can be changed"
+        return " AND ".join(
+            f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
+            for number, name in enumerate(map(_qualified, self.key), 1)
+        )
+
+
+def _qualified(column: str) -> str:
+    """SQLite can read an unknown name in double quotes as a string, but not if it is qualified."""
+    return f"t.{quoted(column)}"
+
+
+def _shortened(name: str) -> str:
+    # `substr` ends a text at a NUL character. The cell would then look complete, and could be edited.
+    head = f"substr({name}, 1, {SHOWN_LENGTH + 1})"
+    return f"iif(typeof({name}) = 'text' AND instr({name}, char(0)), {head} || char(0), {head})"
+
+
+def list_tables(source: Source) -> dict[str, str]:
+    """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
+    return {str(name): str(kind) for name, kind in fetch(source, Sql(_TABLES))}
+
+
+def describe(source: Source, name: str) -> Table:
+    """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
+    found = fetch(source, Sql(_COLUMNS, (name,)))
+    if not found:
+        raise StatementError(f"no such table: {name}")
+    columns = tuple(
+        Column(
+            str(column), str(declared), bool(not_null), None if default is None else str(default),
+            int(position or 0), bool(hidden),
+        )
+        for _, _, column, declared, not_null, default, position, hidden in found
+        if hidden != _HIDDEN
+    )  # fmt: skip
+    kind, without_rowid = found[0][:2]
+    if kind == "view":
+        return Table(name, columns, ())
+    if without_rowid:
+        key = sorted((one for one in columns if one.key_position), key=lambda one: one.key_position)
+        return Table(name, columns, tuple(one.name for one in key))
+    taken = {str(row[2]).lower() for row in found}
+    return Table(name, columns, tuple(one for one in _ROWID_NAMES if one not in taken)[:1])
+
+
+def fetch(source: Source, sql: Sql, timeout: float | None = None) -> list[list[Value]]:
+    """Run a statement and return its rows."""
+    return source.prepare(OWN_QUERY + sql.text).bind(*sql.params).raw(timeout=timeout)

@@ -1,0 +1,247 @@
+"""The Tables tab: browses and edits one table. SQLite does all sorting, filtering and paging."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from nicegui import ui
+
+from raylite.policies.errors import Error
+from raylite.policies.query import Value
+from raylite.router.cli.ui.dialogs import ask_for_row, confirm
+from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
+from raylite.router.cli.ui.filter_bar import FilterBar
+from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
+from raylite.router.cli.ui.parts import FIELD, action, show_problems, table_select, toolbar, tried
+from raylite.router.cli.ui.table_sql import OWN_QUERY, Sort, Source, Sql, Table, describe, fetch, list_tables
+from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
+from raylite.router.cli.wording import counted
+from raylite.router.client.sync import Database, Past
+
+COUNT_SECONDS: Final = 5.0
+"""Time for counting the matching rows. After that the page omits the total."""
+
+
+class TablesTab:
+    """Shows the current state of a table, or an earlier state, which is read-only."""
+
+    def __init__(self, database: Database, downloads: Downloads) -> None:
+        self._database, self._downloads = database, downloads
+        self._source: Source = database
+        self._requested: str | None = None
+        self._table: Table | None = None
+        self._sort: Sort | None = None
+        self._rows: dict[str, Sequence[Value]] = {}
+        self._total: int | None = None
+        self._selected: list[str] = []
+        self._is_drawn = False
+        self._lock = asyncio.Lock()  # requests take effect in the order of the clicks
+        with toolbar():
+            self._choice = table_select().on_value_change(self._choose)
+            self._moment = ui.input("As of (time or bookmark)").props(f"{FIELD} clearable").classes("w-80")
+            self._moment.on("keydown.enter", self.refresh).on("clear", self.refresh)
+            action("Refresh", "refresh", self.refresh)
+            ui.space()
+            self._add_button = action("Add row", "add", self._add)
+            self._delete_button = action("Delete rows", "delete", self._delete)
+            self._download_button = download_button(FORMATS, self._download)
+        self._filters = FilterBar(self._restart)
+        self._problems = ui.column().classes("w-full empty:hidden")
+        self._grid = DataGrid(self._set_sort)
+        self._grid.on_selection(self._select)
+        self._grid.element.on("cellEditRequest", self._edit, ["rowId", "colId", "newValue"])
+        with toolbar():
+            self._pager = Pager(self._turn_page)
+            ui.space()
+            self._hint = ui.label().classes("text-xs opacity-70")
+        self._open(None, database)
+
+    async def refresh(self) -> None:
+        """Read the list of tables and the current page again."""
+        async with self._lock:
+            moment = (self._moment.value or "").strip()
+            try:
+                source = await asyncio.to_thread(self._database.at, moment) if moment else self._database
+                names = [*await asyncio.to_thread(list_tables, source)]
+                name = self._choice.value if self._choice.value in names else next(iter(names), None)
+                self._requested = name
+                self._choice.set_options(names, value=name)
+                table = None if name is None else await asyncio.to_thread(describe, source, name)
+            except Error as error:
+                self._open(None, self._database)
+                show_problems(self._problems, [str(error)])
+                return
+            self._open(table, source)
+            await self._load()
+        await self._count()
+
+    async def _choose(self) -> None:
+        if self._choice.value not in (None, self._requested):
+            await self.refresh()
+
+    def _open(self, table: Table | None, source: Source) -> None:
+        """Keep the filters, sorting and page unless the grid must be rebuilt."""
+        was_editable, is_same = self._is_editable, table is not None and table == self._table
+        self._table, self._source, self._total = table, source, None
+        if not is_same:
+            self._filters.reset(table.columns if table else ())
+        if not is_same or was_editable != self._is_editable:
+            self._sort, self._rows, self._selected, self._is_drawn = None, {}, [], False
+            self._pager.clear()
+            self._grid.reset((), {})
+        self._add_button.enabled, self._download_button.enabled = self._is_editable, table is not None
+        self._select(self._selected)
+        if self._is_editable:
+            self._hint.text = f"Double-click a cell to edit it. {INPUT_HINT}"
+        elif isinstance(source, Past):
+            self._hint.text = f"Read-only state at bookmark {source.bookmark}"
+        else:
+            self._hint.text = "Read-only: these rows have no key." if table else ""
+
+    @property
+    def _is_editable(self) -> bool:
+        return self._source is self._database and self._table is not None and bool(self._table.key)
+
+    async def _set_sort(self, sort: Sort | None) -> None:
+        if sort is not None and (self._table is None or sort.column >= len(self._table.columns)):
+            return  # the click was on the previous table
+        self._sort, self._pager.offset = sort, 0
+        await self._turn_page()
+
+    async def _restart(self) -> None:
+        self._pager.offset, self._total = 0, None
+        await self._turn_page()
+        await self._count()
+
+    async def _turn_page(self) -> None:
+        async with self._lock:
+            await self._load()
+            self._grid.scroll_to_top()
+
+    async def _load(self) -> None:
+        show_problems(self._problems, [])
+        if (table := self._table) is None:
+            self._hint.text = "This database has no tables. Create one in the SQL tab."
+            return
+        offset, found = self._pager.offset, []
+        try:
+            sql = table.page(self._filters.applied, self._sort, PAGE_ROWS + 1, offset)
+            found = await asyncio.to_thread(fetch, self._source, sql)
+        except Error as error:
+            show_problems(self._problems, [str(error)])
+            self._total = None
+        else:
+            if offset and not found:  # the rows of this page were deleted
+                self._pager.offset = 0
+                await self._load()
+                return
+            if len(found) <= PAGE_ROWS:
+                self._total = offset + len(found)
+            elif self._total is not None and self._total < offset + len(found):  # the table has grown
+                self._total = None
+        split, has_more = len(table.key), len(found) > PAGE_ROWS
+        self._rows = {
+            _row_id(table.name, row[:split] or number): row
+            for number, row in enumerate(found[:PAGE_ROWS], offset)
+        }
+        cells = {key: row[split:] for key, row in self._rows.items()}
+        if self._is_drawn:
+            self._grid.show(cells)
+        else:
+            self._grid.reset(table.columns, cells, editable=self._is_editable)
+        self._is_drawn = True
+        self._pager.show(len(cells), self._total, has_more=has_more)
+
+    async def _count(self) -> None:
+        """Count outside the lock, because a count can take much longer than a page."""
+        table, source, filters = asked = self._table, self._source, self._filters.applied
+        if table is None or self._total is not None:
+            return
+        with suppress(Error):
+            found = await asyncio.to_thread(fetch, source, table.count(filters), COUNT_SECONDS)
+            async with self._lock:
+                if asked == (self._table, self._source, self._filters.applied) and self._total is None:
+                    self._total = int(found[0][0] or 0)
+                    has_more = self._pager.offset + PAGE_ROWS < self._total
+                    self._pager.show(len(self._rows), self._total, has_more=has_more)
+
+    def _select(self, ids: list[str]) -> None:
+        self._selected = ids
+        self._delete_button.enabled = bool(ids) and self._is_editable
+
+    async def _edit(self, event: Any) -> None:
+        table, row, text = self._table, self._rows.get(event.args["rowId"]), event.args.get("newValue") or ""
+        if table is None or row is None or not self._is_editable:
+            ui.notify("Not saved: the row is no longer on this page.", type="warning")
+            return
+        index, split = int(event.args["colId"]), len(table.key)
+        column = table.columns[index]
+        if text == editable_text(row[split + index], is_text=column.is_text):
+            return
+        changes = await self._write(
+            [table.update(row[:split], column.name, parse(text, is_text=column.is_text))]
+        )
+        if changes is not None:
+            ui.notify(
+                "Saved"
+                if changes
+                else "Not saved: the row no longer exists, or the table ignored the change."
+            )
+        await self.refresh()
+
+    async def _add(self) -> None:
+        if (table := self._table) is None:
+            return
+
+        changes = await ask_for_row(table, lambda values: self._apply([table.insert(values)]))
+        if changes is not None:
+            ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
+            await self.refresh()
+
+    async def _delete(self) -> None:
+        if (table := self._table) is None:
+            return
+        keys = [self._rows[one][: len(table.key)] for one in self._selected if one in self._rows]
+        if keys and await confirm(f"Delete {counted(len(keys), 'row')} from {table.name}?", "Delete"):
+            if (changes := await self._write([table.delete(key) for key in keys])) is not None:
+                others = (
+                    " This includes the effects of foreign keys and triggers." if changes > len(keys) else ""
+                )
+                ui.notify(f"{counted(changes, 'row')} affected.{others}")
+            await self.refresh()
+
+    async def _write(self, statements: Sequence[Sql]) -> int | None:
+        """Return the number of changes, or None after showing an error."""
+        async with self._lock:
+            return await tried(partial(self._apply, statements))
+
+    def _apply(self, statements: Sequence[Sql]) -> int:
+        """Run statements in one transaction, and return the number of changes."""
+        bound = [self._database.prepare(text).bind(*params) for text, params in statements]
+        return sum(one.meta.changes for one in self._database.batch(bound))
+
+    async def _download(self, form: str) -> None:
+        if (table := self._table) is not None:
+            write = partial(
+                _write_table, self._source, table, table.rows(self._filters.applied, self._sort), form
+            )
+            await self._downloads.offer(f"{table.name}.{FORMATS[form]}", write)
+
+
+def _write_table(source: Source, table: Table, sql: Sql, form: str, path: Path) -> None:
+    with source.prepare(OWN_QUERY + sql.text).bind(*sql.params).stream() as stream:
+        write_rows(path, form, [column.name for column in table.columns], stream)
+
+
+def _row_id(table: str, key: object) -> str:
+    """Name a row for the browser. The key itself stays on the server, where no conversion can change it."""
+    return hashlib.blake2b(ascii((table, key)).encode(), digest_size=12).hexdigest()

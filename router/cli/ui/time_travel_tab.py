@@ -1,0 +1,109 @@
+"""The Time travel tab: compares, forks or restores an earlier state."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+from nicegui import ui
+
+from raylite.router.cli.ui.dialogs import ask_for_text, confirm
+from raylite.router.cli.ui.difference import COMPARED_ROWS, compare
+from raylite.router.cli.ui.downloads import Downloads
+from raylite.router.cli.ui.parts import FIELD, action, table_select, toolbar, tried
+from raylite.router.cli.ui.result_view import ResultView
+from raylite.router.cli.ui.table_sql import list_tables
+from raylite.router.cli.wording import counted
+from raylite.router.client.moments import as_text, describe
+from raylite.router.client.sync import Database
+
+
+class TimeTravelTab:
+    """All actions use the text field. The slider only fills it in."""
+
+    def __init__(self, database: Database, downloads: Downloads) -> None:
+        self._database, self._undo_bookmark = database, ""
+        with toolbar():
+            self._moment = ui.input("Time (UTC) or bookmark").props(FIELD).classes("w-[34rem] max-w-full")
+            self._slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
+            self._slider.on("update:model-value", lambda event: self._set_time(1000 * event.args))
+        self._span = ui.label().classes("text-xs opacity-70")
+        with toolbar():
+            self._choice = table_select()
+            action("Compare with now", "difference", self._compare)
+            ui.space()
+            action("Fork from this point", "fork_right", self._fork)
+            action("Restore to this point", "history", self._restore).props("color=negative")
+        with toolbar() as self._restored:
+            self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
+            action("Undo the restore", "undo", self._undo)
+        self._restored.visible = False
+        self._summary = ui.label().classes("text-sm empty:hidden")
+        self._view = ResultView(downloads, "changes")
+
+    async def refresh(self) -> None:
+        """Read the tables and the range of restore points again."""
+        found = await tried(partial(list_tables, self._database)) or {}
+        names, chosen = [name for name, kind in found.items() if kind != "view"], self._choice.value
+        self._choice.set_options(names, value=chosen if chosen in names else next(iter(names), None))
+        if (span := await tried(self._database.span)) is None:
+            return
+        self._span.text = f"Restore points range from {as_text(span.oldest_us)} to {as_text(span.newest_us)}."
+        # Rounding up keeps the first and the last entry within the slider's milliseconds.
+        oldest_ms, newest_ms = span.oldest_us // 1000 + 1, span.newest_us // 1000 + 1
+        self._slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
+        if not self._moment.value:
+            self._slider.value = newest_ms
+            self._set_time(1000 * newest_ms)
+
+    def _set_time(self, time_us: int) -> None:
+        self._moment.value = as_text(time_us)
+
+    @property
+    def _point(self) -> str:
+        return str(self._moment.value or "").strip()
+
+    async def _compare(self) -> None:
+        name, point, database = self._choice.value, self._point, self._database
+        self._summary.text = ""
+        self._view.show((), ())
+        if (
+            name is None
+            or (found := await tried(lambda: compare(database.at(point), database, name))) is None
+        ):
+            return
+        counts = Counter(row[0] for row in found.rows)
+        limit = f" Only the first {COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
+        self._summary.text = (
+            f"Since {describe(point)}: {counted(counts['deleted'], 'row')} deleted, {counts['added']:,} added, "
+            f"{counts['changed']:,} changed.{limit}"
+        )
+        self._view.show(["change", *found.columns], found.rows)
+
+    async def _fork(self) -> None:
+        name = await ask_for_text("Name of the new database", "Fork")
+        if name and (fork := await tried(partial(self._database.fork, name, self._point))):
+            ui.navigate.to(f"/database/{fork.name}")
+
+    async def _restore(self) -> None:
+        await self._restore_to(self._point)
+
+    async def _undo(self) -> None:
+        await self._restore_to(self._undo_bookmark)
+
+    async def _restore_to(self, point: str) -> None:
+        if (understood := await tried(partial(describe, point))) is None:
+            return
+        question = f"Restore all tables of {self._database.name} to {understood}? You can undo the restore."
+        if await confirm(question, "Restore") and (
+            done := await tried(partial(self._database.restore, point))
+        ):
+            self._undo_bookmark, self._restored.visible, self._summary.text = done.undo, True, ""
+            self._undo_label.text = (
+                f"The database was restored. Its previous state has the bookmark {done.undo}."
+            )
+            self._view.show((), ())
+            await self.refresh()

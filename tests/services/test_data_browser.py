@@ -1,0 +1,154 @@
+"""The SQL of the web UI's data browser, without a browser."""
+
+import pytest
+
+import raylite
+from raylite.router.cli.ui import difference
+from raylite.router.cli.ui.schema_tab import read_schema
+from raylite.router.cli.ui.sql_tab import run_sql
+from raylite.router.cli.ui.table_sql import Filter, Sort, describe, fetch, list_tables
+from raylite.router.cli.ui.values import SHOWN_LENGTH, editable_text
+
+BIG = 2**53 + 1
+
+
+@pytest.fixture(scope="module")
+def db():
+    with raylite.local():
+        yield raylite.connect("browser", create=True)
+
+
+def create(db, name, script):
+    db.exec(script)
+    return describe(db, name)
+
+
+def everything(db, table):
+    return fetch(db, table.rows())
+
+
+def test_sorting_and_paging_cover_the_whole_table(db):
+    table = create(
+        db, "many", "CREATE TABLE many (id INTEGER PRIMARY KEY, balance); CREATE INDEX b ON many (balance)"
+    )
+    rows = [(n, n % 100) for n in range(700)]
+    db.prepare("INSERT INTO many VALUES (?, ?)").run_many(rows)
+    pages = [
+        fetch(db, table.page((), Sort(1, descending=True), 100, offset)) for offset in range(0, 700, 100)
+    ]
+    assert [(n, balance) for page in pages for _, n, balance in page] == sorted(
+        rows, key=lambda row: row[::-1]
+    )[::-1]
+    filters = [Filter(table.columns[1], "≥", "90"), Filter(table.columns[0], "≠", "91")]
+    assert fetch(db, table.count(filters)) == [[69]]
+    assert fetch(db, table.page(filters, Sort(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
+
+
+def test_filters_distinguish_types_and_have_no_wildcards(db):
+    table = create(db, "mixed", "CREATE TABLE mixed (v)")
+    values = [None, "", 1, "1", "50%_Off", "500 off", "'; DROP TABLE mixed; --", b"\x01\xff", BIG, BIG - 1]
+    db.prepare("INSERT INTO mixed VALUES (?)").run_many([(one,) for one in values])
+    expected = {
+        ("is NULL", "ignored"): [None], ("=", "NULL"): [None], ("=", "''"): [""], ("=", "1"): [1], ("=", "'1'"): ["1"],
+        ("contains", "%_o"): ["50%_Off"], ("starts with", "500"): ["500 off"], ("=", values[6]): [values[6]],
+        ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[3:]],
+    }  # fmt: skip
+    for (operator, text), rows in expected.items():
+        assert fetch(db, table.rows([Filter(table.columns[0], operator, text)])) == [[one] for one in rows]
+
+
+def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
+    name, columns = 'a "b"; --', ["RowId", "t", 'x"?1.{}', "order"]
+    table = create(db, name, """CREATE TABLE "a ""b""; --" (RowId, t, "x""?1.{}", "order" DEFAULT 7)""")
+    assert ([one.name for one in table.columns], everything(db, table)) == (columns, [])
+    for values in ({"RowId": 1, columns[2]: "b"}, {"RowId": 1, columns[2]: "a"}, {}):
+        fetch(db, table.insert(values))
+    first, second = fetch(db, table.page([Filter(table.columns[2], "is not NULL")], Sort(2), 9, 0))
+    fetch(db, table.update(first[:1], columns[2], b"\x00"))
+    fetch(db, table.delete(second[:1]))
+    assert everything(db, table) == [[1, None, b"\x00", 7], [None, None, None, 7]]
+
+
+def test_each_key_of_a_table_without_rowid_names_one_row(db):
+    script = "CREATE TABLE keyed (v, n, k COLLATE NOCASE, PRIMARY KEY (k COLLATE BINARY, n)) WITHOUT ROWID"
+    table = create(db, "keyed", script)
+    keys = [("a", BIG), ("A", BIG), ("a", BIG - 1), (b"a", BIG), ("k" * 3 * SHOWN_LENGTH, 0)]
+    for k, n in keys:
+        fetch(db, table.insert({"k": k, "n": n}))
+    for number, row in enumerate(fetch(db, table.page((), None, 9, 0))):
+        assert db.execute(*table.update(row[:2], "v", number)).meta.changes == 1
+        assert db.execute(*table.delete(row[:2])).meta.changes == 1
+    assert everything(db, table) == []
+
+
+def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db):
+    view = create(
+        db,
+        "doubled",
+        """CREATE TABLE base (n, twice AS (2 * n)); INSERT INTO base VALUES (1), (2);
+        CREATE VIEW doubled AS SELECT a.twice, b.twice FROM base AS a, base AS b WHERE a.n < b.n;
+        CREATE VIRTUAL TABLE search USING fts5(body); CREATE TABLE shadowed (rowid, _rowid_, oid)""",
+    )
+    listed, search = list_tables(db), describe(db, "search")
+    assert (listed["doubled"], listed["search"], "search_data" in listed) == ("view", "virtual", False)
+    assert (view.key, describe(db, "shadowed").key) == ((), ())
+    assert fetch(db, view.page([Filter(view.columns[1], ">", "3")], Sort(1), 9, 0)) == [[2, 4]]
+    assert [one.is_generated for one in describe(db, "base").columns] == [False, True]
+    fetch(db, search.insert({"body": "old"}))
+    fetch(db, search.update([1], "body", "new"))
+    assert everything(db, search) == [["new"]]
+    with pytest.raises(raylite.StatementError, match="no such table"):
+        describe(db, "missing")
+
+
+def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
+    table = create(db, "long", "CREATE TABLE long (v)")
+    values = ["x" * 50_000, bytes(50_000), "a\0" + "b" * 50_000, "é" * SHOWN_LENGTH]
+    for one in values:  # a string with a NUL character cannot be bound
+        mark, bound = ("CAST(? AS TEXT)", one.encode()) if isinstance(one, str) else ("?", one)
+        db.execute(f"INSERT INTO long VALUES ({mark})", [bound])
+    shown = [value for _, value in fetch(db, table.page((), None, 9, 0))]
+    assert max(map(len, shown)) == SHOWN_LENGTH + 1
+    assert [editable_text(one, is_text=True) for one in shown] == [None, None, None, values[3]]
+    assert everything(db, table) == [[one] for one in values]
+
+
+def test_schema_has_constraints_references_indexes_and_triggers(db):
+    script = [
+        "CREATE TABLE child (id INTEGER PRIMARY KEY, "
+        "up TEXT NOT NULL DEFAULT 'a' REFERENCES child (id) ON DELETE CASCADE);",
+        "CREATE INDEX by_up ON child (up);",
+        "CREATE TRIGGER added AFTER INSERT ON CHILD BEGIN SELECT 1; END;",
+    ]
+    db.exec("".join(script))
+    schema = read_schema(db, "child")
+    assert schema.sql.split("\n\n") == script
+    assert [[*one.values()] for one in schema.columns] == [
+        ["id", "INTEGER", "PRIMARY KEY", "", ""],
+        ["up", "TEXT", "NOT NULL", "'a'", "child(id) ON DELETE CASCADE"],
+    ]
+
+
+def test_sql_tab_runs_several_statements_and_keeps_duplicate_columns(db):
+    results, bookmark = run_sql(
+        db, "CREATE TABLE s (id); INSERT INTO s VALUES (';'); SELECT id, 2 AS id FROM s; -- end"
+    )
+    assert (len(results), [*results[-1].columns], results[-1].rows) == (3, ["id", "id"], [(";", 2)])
+    assert db.at(bookmark).prepare("SELECT id FROM s").raw() == [[";"]]
+    assert run_sql(db, " -- nothing") == ([], "")
+    run_sql(db, "DELETE FROM s;", explain=True)
+    with pytest.raises(raylite.ParameterError):
+        run_sql(db, "SELECT 1; DELETE FROM s", explain=True)
+    assert db.prepare("SELECT id FROM s").raw() == [[";"]]
+
+
+def test_comparison_survives_a_new_column_and_invents_no_change_at_its_limit(db, monkeypatch):
+    _, bookmark = run_sql(db, "CREATE TABLE c (a); INSERT INTO c VALUES ('w'), ('x'), ('y'), ('z')")
+    db.exec("DELETE FROM c WHERE a = 'w'; ALTER TABLE c ADD b; UPDATE c SET b = 1 WHERE a = 'x'")
+    db.exec("INSERT INTO c VALUES (5, 6)")
+    deleted, changed = ["deleted", "w", None], ["changed", "x", "NULL → 1"]
+    assert difference.compare(db.at(bookmark), db, "c").rows == [deleted, ["added", 5, 6], changed]
+    monkeypatch.setattr(difference, "COMPARED_ROWS", 3)
+    assert difference.compare(db.at(bookmark), db, "c") == difference.Difference(
+        ["a", "b"], [deleted, changed], True
+    )
