@@ -19,7 +19,8 @@ FAILED: Final = 1
 REFUSED: Final = 3
 
 TIME_FORMAT: Final = (
-    "Give a time in ISO 8601 format (2026-01-31T12:00:00Z) or as seconds since 1970. "
+    "Give a time in ISO 8601 format (2026-01-31T12:00:00Z), as seconds or milliseconds since 1970, "
+    "or as in '10 minutes ago'. "
     "A time without a zone is read as UTC. "
     f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
 )
@@ -50,6 +51,12 @@ region_option = click.option(
     metavar="REGION",
     help=f"Connect as a client in this region, which determines the nearest replica. {UNKNOWN_REGIONS}  "
     "[default: this node's region]",
+)
+timeout_option = click.option(
+    "--timeout",
+    type=click.FloatRange(0, min_open=True),
+    metavar="SECONDS",
+    help="The time limit.  [default: the setting max_query_seconds for a file, otherwise query_seconds]",
 )
 create_option = click.option(
     "--create/--no-create",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
+from typing import Final
 
 import click
 import msgspec
@@ -18,9 +19,13 @@ from raylite.router.cli.commands.common import (
     joined,
     json_option,
     region_option,
+    timeout_option,
 )
 from raylite.router.cli.files import INPUT, OUTPUT
 from raylite.router.cli.help import Command
+from raylite.router.tables.formats import Format
+
+_TABLE_FORMATS: Final = [one.value for one in Format]
 
 
 @click.command(
@@ -29,6 +34,7 @@ from raylite.router.cli.help import Command
         "raylite export shop --output shop.sql",
         "raylite export shop --output shop.db",
         "raylite export shop --output orders.sql --table orders --no-schema",
+        "raylite export shop --output orders.csv --table orders",
         "raylite export shop --output - | gzip > shop.sql.gz",
     ],
 )
@@ -44,9 +50,11 @@ from raylite.router.cli.help import Command
 @click.option(
     "--format",
     "kind",
-    type=click.Choice([kind.value for kind in Kind], case_sensitive=False),
+    type=click.Choice([Kind.SQL.value, Kind.SQLITE.value, *_TABLE_FORMATS], case_sensitive=False),
     default=None,
-    help="The output format: `sql` for SQL statements, or `sqlite` for a SQLite database file.  "
+    metavar="FORMAT",
+    help="The output format: `sql` for SQL statements, `sqlite` for a SQLite database file, "
+    f"or for one table {', '.join(_TABLE_FORMATS)}.  "
     "[default: chosen by the extension of the output file]",
 )
 @click.option(
@@ -54,19 +62,24 @@ from raylite.router.cli.help import Command
     "tables",
     multiple=True,
     metavar="TABLE",
-    help="Export only this table. Repeat the option for more tables. "
+    help="Export only this table. Repeat the option for more tables in a SQL export. "
     "Not available when exporting to a SQLite file.  [default: all tables]",
 )
 @click.option(
     "--no-schema",
     is_flag=True,
-    help="Export the rows without the CREATE statements. Not available when exporting to a SQLite file.",
+    help="Export the rows without the CREATE statements. Only for a SQL export.",
 )
 @click.option(
     "--no-data",
     is_flag=True,
-    help="Export only the definitions of tables, indexes, triggers and views. "
-    "Not available when exporting to a SQLite file.",
+    help="Export only the definitions of tables, indexes, triggers and views. Only for a SQL export.",
+)
+@click.option(
+    "--escape-formulas",
+    is_flag=True,
+    help="Prefix CSV and TSV text that begins with =, +, - or @ with an apostrophe, "
+    "so that spreadsheets do not run it.",
 )
 @region_option
 @data_option
@@ -78,27 +91,47 @@ def export(
     tables: tuple[str, ...],
     no_schema: bool,
     no_data: bool,
+    escape_formulas: bool,
     region: str | None,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Export a database as SQL or as a SQLite file.
+    """Export a database, or one table as CSV, JSON or Parquet.
 
     The export is a consistent snapshot that includes every write acknowledged before the command started. Writes
     continue during the export. A SQL export has the same form as a Cloudflare D1 export.
 
     Without --format, the extension of the output file selects the format. The extensions .db, .db3, .s3db, .sl3,
-    .sqlite and .sqlite3 produce a SQLite file. Extensions of unsupported formats, such as .csv, .json, .parquet and
-    .gz, are refused. Any other file name produces SQL.
+    .sqlite and .sqlite3 produce a SQLite file. The extensions .csv, .tsv, .json, .jsonl and .parquet produce a table
+    file, which needs --table. A final .gz adds gzip compression. Extensions of unsupported formats, such as .zip, are
+    refused. Any other file name produces SQL.
     """
-    from raylite.router.transfer.dump import Selection
+    from raylite.router.cli.progress import moving
     from raylite.router.transfer.pipes import descriptor_of
 
     with joined(data_dir) as session:
-        found = session.export(name, path, kind, Selection(tables, not no_schema, not no_data), region)
+        database = session.connect(name, create=False, region=region)
+        with moving(f"Exporting {name}") as progress:
+            found = database.export(
+                path,
+                kind=kind,
+                tables=tables,
+                schema=not no_schema,
+                data=not no_data,
+                escape_formulas=escape_formulas,
+                progress=progress,
+            )
     # The summary must not end up in the exported data.
     with redirect_stdout(sys.stderr if descriptor_of(path) == 1 else sys.stdout):
         output.show(msgspec.structs.asdict(found), as_json=as_json)
+
+
+def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str, ...]) -> dict[str, str]:
+    """Parse the values of `--type`. A column's name may contain `=`."""
+    parts = [one.rpartition("=") for one in assignments]
+    if not all(column for column, _, _ in parts):
+        raise click.BadParameter("Use COLUMN=TYPE, for example --type zip=TEXT.")
+    return {column: kind for column, _, kind in parts}
 
 
 @click.command(
@@ -108,6 +141,8 @@ def export(
         "raylite import shop --file shop.sql",
         "raylite import shop-copy --file shop.db",
         "zcat shop.sql.gz | raylite import shop --file -",
+        "raylite import shop --file orders.csv --table orders",
+        "raylite import shop --file orders.csv --table orders --type zip=TEXT",
     ],
 )
 @database_argument
@@ -119,15 +154,111 @@ def export(
     help="The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
     "When reading from a pipe, raylite first saves the input in $TMPDIR, so that directory needs free space.",
 )
+@click.option(
+    "--table",
+    metavar="TABLE",
+    help="Load a CSV, TSV, JSON, JSON Lines or Parquet file into this table. A missing table is created.",
+)
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(_TABLE_FORMATS, case_sensitive=False),
+    metavar="FORMAT",
+    help=f"The format of a table file: {', '.join(_TABLE_FORMATS)}.  [default: chosen by the extension or content]",
+)
+@click.option(
+    "--type",
+    "types",
+    multiple=True,
+    callback=_column_types,
+    metavar="COLUMN=TYPE",
+    help="Read a column as INTEGER, REAL, TEXT or BLOB. Repeat the option for more columns.  "
+    "[default: the column's type in the table, or the type that fits all its values]",
+)
+@click.option(
+    "--encoding", metavar="NAME", help="The encoding of a table file, such as cp1252.  [default: detected]"
+)
+@click.option(
+    "--delimiter",
+    metavar="CHARACTER",
+    help="The character between CSV fields, or `tab`.  [default: detected]",
+)
+@click.option(
+    "--decimal", type=click.Choice([".", ","]), help="The decimal separator in CSV.  [default: detected]"
+)
+@click.option(
+    "--no-header", is_flag=True, help="The CSV file has no row of names. Match columns by position."
+)
+@click.option(
+    "--skip-lines",
+    type=click.IntRange(0),
+    metavar="N",
+    help="The number of lines above the header of a CSV file.  [default: detected]",
+)
+@timeout_option
 @create_option
 @data_option
 @json_option
-def import_(name: str, path: Path, create_it: bool, data_dir: Path | None, as_json: bool) -> None:
-    """Import a file of SQL, or a SQLite file.
+def import_(
+    name: str,
+    path: Path,
+    table: str | None,
+    kind: str | None,
+    types: dict[str, str],
+    encoding: str | None,
+    delimiter: str | None,
+    decimal: str | None,
+    no_header: bool,
+    skip_lines: int | None,
+    timeout: float | None,
+    create_it: bool,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Import SQL, a SQLite file, or CSV, JSON or Parquet.
 
     The import runs in one transaction, so either the whole file is applied or none of it. Dumps from sqlite3 and
-    from Cloudflare D1 are accepted. A SQLite file can be imported only into a database that has no tables.
+    from Cloudflare D1 are accepted, and files may be compressed with gzip. A SQLite file can be imported only into a
+    database that has no tables.
+
+    With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
+    shows what raylite assumed about the file. See docs/guides/loading.md.
     """
+    from raylite.router.cli.progress import moving
+
+    if table is None and (
+        kind or types or encoding or delimiter or decimal or no_header or skip_lines is not None
+    ):
+        raise click.UsageError(
+            "--format, --type, --encoding, --delimiter, --decimal, --no-header and --skip-lines require --table."
+        )
     with joined(data_dir) as session:
-        found = session.import_file(name, path, create=create_it)
-        output.show(msgspec.structs.asdict(found), as_json=as_json)
+        database = session.connect(name, create=create_it)
+        if table is None:
+            with moving(f"Importing into {name}") as progress:
+                imported = database.import_file(path, progress=progress, timeout=timeout)
+            output.show(msgspec.structs.asdict(imported), as_json=as_json)
+            return
+        with moving(f"Loading {table}") as progress:
+            loaded = database.load(
+                table,
+                path,
+                kind=kind,
+                types=types,
+                encoding=encoding,
+                delimiter=delimiter,
+                decimal=decimal,
+                header=not no_header,
+                skip_lines=skip_lines,
+                progress=progress,
+                timeout=timeout,
+            )
+        for note in loaded.notes:
+            output.note(note)
+        facts = msgspec.structs.asdict(loaded)
+        if not as_json:
+            del facts["notes"]
+            facts["columns"] = [
+                f"{column} {declared}".rstrip() for column, declared in loaded.columns.items()
+            ]
+        output.show(facts, as_json=as_json)
