@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +17,7 @@ from raylite.router.cli.help import Argument, Command, Group
 from raylite.router.cli.main import main
 
 WIDTH = 80
-EXAMPLE_FILES = ("schema.sql", "shop.sql", "shop.db", "cert.pem", "key.pem")
+EXAMPLE_FILES = ("schema.sql", "shop.sql", "shop.db", "cert.pem", "key.pem", "orders.csv", "orders.parquet")
 
 
 def walk(path: str, command: click.Command) -> Iterator[tuple[str, Command]]:
@@ -125,3 +127,19 @@ def test_examples_parse_and_use_their_own_command(
 def test_example_with_an_unknown_option_would_fail() -> None:
     with pytest.raises(click.NoSuchOption):
         parse(["token", "list", "--all"])
+
+
+HELP_OF_ALL_COMMANDS = """
+import sys
+from raylite.router.cli.main import main
+
+for words in [[], *([name] for name in main.commands)]:
+    main([*words, "--help"], standalone_mode=False)
+sys.exit(" ".join({"apsw", "fastapi", "numpy", "prompt_toolkit", "pyarrow", "ray"} & sys.modules.keys()) or 0)
+"""
+
+
+def test_help_imports_neither_ray_nor_fastapi() -> None:
+    command = [sys.executable, "-c", HELP_OF_ALL_COMMANDS]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr

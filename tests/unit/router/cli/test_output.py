@@ -13,9 +13,11 @@ from rich.console import Console
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, UnderWay
-from raylite.router.cli.output import problem, show, table
+from raylite.router.cli import session
+from raylite.router.cli.insights import Insight
+from raylite.router.cli.output import names, note, problem, show, table
 from raylite.router.cli.progress import kept_from_others
-from raylite.router.cli.reports import actors, databases, queries, replaced, system
+from raylite.router.cli.reports import actors, databases, insights, queries, replaced, system
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.wording import ACTOR_COLUMNS
 
@@ -102,6 +104,46 @@ def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[st
     with kept_from_others():
         queries([UnderWay(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
     assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
+
+
+def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]) -> None:
+    text = "a\x1b[2J\r\x07\x9bz"
+    with kept_from_others():
+        table([{text: text}], as_json=False)
+        show({"path": text}, as_json=False)
+        names("applied", [text], as_json=False)
+        insights([Insight(runs=1, scans=(text,), index=text)], as_json=False)
+        note(text)
+        problem(StatementError(text))
+    printed = "".join(capsys.readouterr())
+    assert printed.count(r"a\x1b[2J\r\x07\x9bz") == 8
+    with kept_from_others():
+        show({"path": text}, as_json=True)
+    document = capsys.readouterr().out
+    assert document.isascii()
+    assert json.loads(document) == {"path": text}
+
+
+def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+    text = " ".join(["word"] * 100)
+    with kept_from_others():
+        queries([UnderWay(1, "primary:shop", text, 1.0)], as_json=False)
+        insights([Insight(runs=1, text=text, index=text)], as_json=False)
+        names("applied", [text], as_json=False)
+        problem(StatementError(text))
+    assert "".join(capsys.readouterr()).count(text) == 5
+
+
+def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
+    missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
+    starting = session._starting(missing, {"replica:shop:apac"})
+    with kept_from_others():
+        system(SystemStatus((), missing, 0, starting=starting), as_json=False)
+    assert capsys.readouterr().out.splitlines()[:3] == [
+        "follower:1 does not respond",
+        "replica:shop:weur is starting",
+        "replica:shop:apac does not respond",
+    ]
 
 
 def test_help_names_the_columns_as_the_table_does() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,9 @@ from click.testing import CliRunner
 from raylite.actors.cluster import system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import Corrupt, ParameterError
+from raylite.policies.errors import Corrupt, Error, ParameterError
+from raylite.policies.regions import Regions
+from raylite.policies.system import Settings
 from raylite.router.cli import cluster
 from raylite.router.cli.main import main
 from raylite.router.cli.settings import parse_overrides
@@ -84,6 +87,42 @@ def test_running_system_refuses_a_different_value(up, monkeypatch):
     result = up("--set", "result_rows=20")
     assert result.exit_code != 0
     assert "result_rows from 10 to 20" in result.output
+
+
+@pytest.mark.parametrize(
+    ("option", "same", "different"),
+    [
+        ("--regions", "enam,weur", "enam"),
+        ("--cold", "off", "s3://bucket"),
+        ("--hibernate", "15", "600"),
+        ("--retention", "30", "7"),
+    ],
+)
+def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, option, same, different):
+    running = Settings("id", "", b"", Regions(), virtual=("enam", "weur"), hibernate_seconds=15)
+    monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
+    monkeypatch.setattr(system, "join", lambda _: None)
+    monkeypatch.setattr(system, "leave", lambda: None)
+    monkeypatch.setattr(system, "running_settings", lambda: running)
+    assert up().exit_code == up(option, same).exit_code == 0
+    assert f"changing {option} and --wan while" in up(option, different, "--wan").stderr
+
+
+def test_up_names_the_variables_for_ray_jobs(up, monkeypatch):
+    monkeypatch.setattr(cluster, "up", lambda *_, **__: {"started": True, "token": "secret"})
+    assert "RAY_AUTH_TOKEN" in up().stderr
+
+
+def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
+    ports = cluster.free_ports(4)
+    assert len(set(ports)) == 4
+    assert all(20_000 <= port < 32_768 for port in ports)
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.2", 0))
+        monkeypatch.setattr(cluster, "_PORTS", [taken.getsockname()[1]])
+        monkeypatch.setattr(cluster, "_PORT_PROBES", 1)
+        with pytest.raises(Error, match="too few free ports"):
+            cluster.free_ports(1, "127.0.0.2")
 
 
 def test_placement_is_parsed_and_stored(tmp_path):
