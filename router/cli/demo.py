@@ -29,8 +29,7 @@ from raylite.actors.rpc import remote
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, CopyCheck
-from raylite.router.cli import dataset
-from raylite.router.cli.files import read_sql
+from raylite.router.cli import dataset, progress
 from raylite.router.cli.progress import steps
 from raylite.router.cli.wording import counted
 from raylite.router.client import api
@@ -101,21 +100,20 @@ def run(
     as_json: bool,
 ) -> int:
     """Runs the demo; 0 if every promise was kept and replicas did their part, else 1."""
-    console = Console(stderr=as_json, markup=False, emoji=False)
-    script = read_sql(file) if file is not None else None
+    console = progress.problems if as_json else progress.console
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
         with steps("raylite demo") as step:
             step(f"starting a cluster with the regions {', '.join(regions)}")
             api.init(data_dir=data_dir or folder, regions=list(regions), wan=wan)
         try:
-            return background.run(_run(console, script, tuple(regions), seconds, wan=wan, as_json=as_json))
+            return background.run(_run(console, file, tuple(regions), seconds, wan=wan, as_json=as_json))
         finally:
             api.shutdown()
 
 
 async def _run(
     console: Console,
-    script: str | None,
+    file: Path | None,
     regions: tuple[str, ...],
     seconds: float,
     *,
@@ -127,7 +125,7 @@ async def _run(
         name = await _create()
         databases = [await api.connect_async(name, region=region) for region in regions]
         step("loading data")
-        loaded = await _load(databases[0], script)
+        loaded = await _load(databases[0], file)
         await databases[0].prepare(HANDOFFS).run()
         step("waiting for a replica in each region")
         await _await_replicas(databases[0], set(regions))
@@ -156,10 +154,9 @@ async def _create() -> str:
     raise AssertionError("numbers do not end")
 
 
-async def _load(database: AsyncDatabase, script: str | None) -> int:
-    if script is not None:
-        results = await database.exec(script)
-        return sum(one.meta.changes for one in results)
+async def _load(database: AsyncDatabase, file: Path | None) -> int:
+    if file is not None:
+        return (await database.import_file(file)).changes
     await database.exec(dataset.SCHEMA)
     countries, cities = dataset.countries(), dataset.cities()
     await database.batch([database.prepare(dataset.INSERT_COUNTRY).bind(*row) for row in countries])

@@ -30,10 +30,3 @@ class _FileOrDash(click.Path):
 
 INPUT: Final = _FileOrDash(is_input=True)
 OUTPUT: Final = _FileOrDash(is_input=False)
-
-
-def read_sql(path: Path) -> str:
-    """Return the text of a SQL file or stream. See `input_files.read_sql`."""
-    from raylite.router.transfer import input_files
-
-    return input_files.read_sql(path)

@@ -23,11 +23,9 @@ from raylite.policies.status import ActorStatus, UnderWay
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.insights import Insight
-from raylite.router.cli.output import in_words, label, note, print_json, table
+from raylite.router.cli.output import in_words, label, print_json, table
 from raylite.router.cli.progress import console
-from raylite.router.cli.rendering import render
-from raylite.router.cli.results import ResultTable
-from raylite.router.cli.session import Executed, SystemStatus
+from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.wording import (
     ACTOR_COLUMNS,
     counted,
@@ -258,35 +256,3 @@ def _short(bookmark: str) -> str:
         return ""
     place = Bookmark.parse(bookmark)
     return f"{place.epoch}.{place.sequence}"
-
-
-def executed(found: Executed, *, as_json: bool) -> None:
-    """The rows of each statement that has any, a line of what was done, and a session's bookmark."""
-    if as_json:
-        print_json([_result(one, found.bookmark) for one in found.tables])
-        return
-    for one in found.tables:
-        render(one.columns, one.rows, console.file)
-    if found.tables:
-        changes = sum(one.result.meta.changes for one in found.tables)
-        meta = found.tables[-1].result.meta
-        done = f"{counted(len(found.tables), 'statement')}, {counted(changes, 'row')} changed"
-        console.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})")
-    if found.bookmark:
-        console.print(f"bookmark: {found.bookmark}", soft_wrap=True)
-
-
-def _result(one: ResultTable, bookmark: str) -> dict[str, object]:
-    """D1's form of a result; a session's bookmark goes beside it."""
-    shown: dict[str, object] = {
-        "results": one.result.results,
-        "success": True,
-        "meta": msgspec.to_builtins(one.result.meta),
-    }
-    if len(set(one.columns)) < len(one.columns):
-        shown |= {"columns": one.columns, "rows": one.rows}
-        note(
-            'Warning: some columns share a name, so "results" holds only the last of them. '
-            'Use "columns" and "rows" to get every column.'
-        )
-    return shown | ({"bookmark": bookmark} if bookmark else {})

@@ -29,17 +29,15 @@ from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.cli import migrations, output
 from raylite.router.cli.progress import kept_from_others, moving, steps
-from raylite.router.cli.results import ResultTable, fetch_table, tables_of
 from raylite.router.client import api
 from raylite.router.client.admin import statuses_of
 from raylite.router.client.background import background
-from raylite.router.client.database import DatabaseInfo, run_script, running_actors
+from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.followers import rebalance, recover, replace_follower
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
-from raylite.router.transfer.dump import Selection
-from raylite.router.transfer.moving import Exported, ImportedFile, Watch
+from raylite.router.transfer.moving import Watch
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
@@ -69,13 +67,6 @@ class SystemStatus(msgspec.Struct, frozen=True):
     def is_well(self) -> bool:
         """Whether all answer, and none has a problem."""
         return not self.missing and not any(one.problems for one in self.actors)
-
-
-class Executed(msgspec.Struct, frozen=True):
-    """What SQL gave. bookmark: what another session must name to see as much; "" if it ran in none."""
-
-    tables: Sequence[ResultTable]
-    bookmark: str = ""
 
 
 def _starting(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
@@ -173,23 +164,6 @@ class CliSession:
         output.note(f"Created the database {name!r}.")
         return database
 
-    def execute(
-        self, name: str, sql: str, constraint: str | None, region: str | None, *, create: bool
-    ) -> Executed:
-        """Runs SQL: in a session if there is a constraint, which takes one statement; else as a script."""
-        database = background.run(api.connect_async(name, create=create, region=region))
-        if constraint is not None:
-            session = Database(database).with_session(constraint)
-            return Executed([fetch_table(session.prepare(sql))], session.bookmark)
-        with steps(f"Running SQL on {name}"):
-            return Executed(tables_of(background.run(run_script(database, sql))))
-
-    def read_past(self, name: str, sql: str, moment: str, region: str | None) -> Executed:
-        """Runs one statement on the database as it was."""
-        with steps(f"Reading an earlier state of {name}"):
-            past = api.connect(name, region=region).at(moment)
-            return Executed([fetch_table(past.prepare(sql))], past.bookmark)
-
     def restore(self, name: str, moment: str) -> Restored:
         """Makes the database what it was."""
         database = api.connect(name)
@@ -232,27 +206,6 @@ class CliSession:
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": as_text(span.oldest_us)}
-
-    def export(
-        self, name: str, path: Path, kind: str | None, selection: Selection, region: str | None
-    ) -> Exported:
-        """Writes a database into a file."""
-        database = api.connect(name, region=region)
-        with moving(f"Exporting {name}") as progress:
-            return database.export(
-                path,
-                kind=kind,
-                tables=selection.tables,
-                schema=selection.schema,
-                data=selection.data,
-                progress=progress,
-            )
-
-    def import_file(self, name: str, path: Path, *, create: bool) -> ImportedFile:
-        """Applies a file to a database, whole."""
-        database = self.connect(name, create=create)
-        with moving(f"Importing into {name}") as progress:
-            return database.import_file(path, progress=progress)
 
     def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         """The migrations of a folder that a database does not have."""

@@ -145,9 +145,10 @@ def test_export_refuses_a_folder_and_a_link_loop(shop, tmp_path):
             shop.export(path)
 
 
-@pytest.mark.parametrize("name", ["x.csv", "x.CSV", "x.json", "x.parquet", "x.xlsx", "x.tar.gz", "x.db.zst"])
+@pytest.mark.parametrize("name", ["x.xlsx", "x.tar.gz", "x.db.zst"])
 def test_export_refuses_the_name_of_another_format(shop, tmp_path, name):
     assert "does not write" in refusal("export", "shop", "--output", tmp_path / name)
+    assert "--table" in refusal("export", "shop", "--output", tmp_path / "x.CSV")
     assert not list(tmp_path.iterdir())
 
 
@@ -187,10 +188,10 @@ def test_execute_names_the_line_that_is_not_utf8(shop):
         assert "line 2 of standard input contains bytes" in refusal("execute", "shop", "--file", "-")
 
 
-def test_execute_refuses_an_oversized_file_whole(shop, monkeypatch):
+def test_execute_in_a_session_refuses_an_oversized_file_whole(shop, monkeypatch):
     monkeypatch.setattr(limits, "SCRIPT_BYTES", len(SQL) - 1)
     with standard_input(SQL):
-        assert "raylite import" in refusal("execute", "shop", "--file", "-")
+        assert "raylite import" in refusal("execute", "shop", "--file", "-", "--session", "first-primary")
 
 
 @pytest.mark.parametrize(("name", "start"), [("x.sql.gz", b"PRAGMA"), ("x.DB.GZ", b"SQLite")])

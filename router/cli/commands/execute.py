@@ -15,9 +15,11 @@ from raylite.router.cli.commands.common import (
     joined,
     json_option,
     region_option,
+    timeout_option,
 )
-from raylite.router.cli.files import INPUT, read_sql
-from raylite.router.cli.help import Command
+from raylite.router.cli.files import INPUT
+from raylite.router.cli.help import Command, argument
+from raylite.router.cli.rendering import MODES
 
 
 @click.command(
@@ -28,11 +30,13 @@ from raylite.router.cli.help import Command
             "first-primary": "The first query goes to the primary, so it sees every acknowledged write.",
             "always-primary": "Every query goes to the primary.",
             "a bookmark": "The query sees a state that is at least as new as the bookmark.",
-        }
+        },
+        "Values of --mode": MODES,
     },
     examples=[
         'raylite execute shop --command "SELECT * FROM orders"',
         "raylite execute shop --file schema.sql",
+        'raylite execute shop "SELECT * FROM orders" --mode csv > orders.csv',
         "# Read from the replica in weur",
         "raylite execute shop --region weur --session first-unconstrained \\",
         '    --command "SELECT * FROM orders"',
@@ -41,12 +45,13 @@ from raylite.router.cli.help import Command
     ],
 )
 @database_argument
-@click.option("--command", "sql", metavar="SQL", help="The SQL to run.")
+@argument("text", "The SQL to run, instead of --command.", required=False, metavar="[SQL]")
+@click.option("-c", "--command", "sql", metavar="SQL", help="The SQL to run.")
 @click.option(
     "--file",
     "path",
     type=INPUT,
-    help="A UTF-8 file of SQL to run, or - for standard input. The path may be a pipe or a symbolic link.",
+    help="A file of SQL to run, or - for standard input. The file is read as by `raylite import`.",
 )
 @click.option(
     "--session",
@@ -63,16 +68,31 @@ from raylite.router.cli.help import Command
     metavar="BOOKMARK|TIME",
     help=f"Run one read-only statement on an earlier state of the database. {TIME_FORMAT}",
 )
+@click.option(
+    "--mode",
+    type=click.Choice(list(MODES)),
+    metavar="MODE",
+    help="How to print the rows. Only a table with a header is followed by the summary on standard output. "
+    "Otherwise the summary goes to standard error.  [default: table]",
+)
+@click.option(
+    "--no-header", is_flag=True, help="Omit the column names in the modes table, list, csv and tsv."
+)
+@timeout_option
 @region_option
 @create_option
 @data_option
 @json_option
 def execute(
     name: str,
+    text: str | None,
     sql: str | None,
     path: Path | None,
     constraint: str | None,
     moment: str | None,
+    mode: str | None,
+    no_header: bool,
+    timeout: float | None,
     region: str | None,
     create_it: bool,
     data_dir: Path | None,
@@ -80,27 +100,38 @@ def execute(
 ) -> None:
     """Run SQL on a database.
 
-    Give the SQL with either --command or --file. The database is created if it does not exist, unless you give
-    --no-create or --at.
+    Give the SQL as an argument, with --command or with --file. The statements run on the primary by default. The
+    database is created if it does not exist, unless you give --no-create or --at, or the first statement needs a table.
 
-    By default the statements run on the primary, and each statement is committed separately. If a statement fails,
-    the earlier statements stay committed. To apply a file in one transaction, use `raylite import`.
+    A file runs in one transaction. Otherwise each statement is committed separately, and stays committed if a later
+    one fails. To commit the statements together, start with BEGIN and end with COMMIT.
 
-    If several result columns have the same name, the printed table shows every column. With --json, each object in
-    "results" keeps only the last column of that name, so the output adds the keys "columns" and "rows" with the
-    complete result.
+    Rows are printed as they arrive, in any number, if the SQL is one statement or has only queries. --json instead
+    prints one document in D1's format, within the size limit of a result. If columns share a name, each object in
+    "results" keeps only the last one, so the document adds the keys "columns" and "rows" with the complete result.
     """
-    from raylite.router.cli import reports
-
-    if (sql is None) == (path is None):
-        raise click.UsageError("Give exactly one of --command and --file.")
+    if sum(one is not None for one in (text, sql, path)) != 1:
+        raise click.UsageError("Give exactly one of SQL, --command and --file.")
     if constraint is not None and moment is not None:
         raise click.UsageError("--session and --at cannot be used together.")
+    if as_json and (mode or no_header):
+        raise click.UsageError("--json cannot be used together with --mode or --no-header.")
     output.understood_time(moment)
-    text = read_sql(path) if path is not None else sql or ""
+
+    from raylite.router.cli.execution import Execution
+    from raylite.router.cli.result_printer import ResultPrinter
+    from raylite.router.transfer.input_files import read_sql
+
+    printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
     with joined(data_dir) as session:
+        execution = Execution(session, printer, name, region, create_it, timeout)
+        if path is not None and constraint is None and moment is None:
+            execution.run_file(path)
+            return
+        statements = read_sql(path) if path is not None else text or sql or ""
         if moment is not None:
-            found = session.read_past(name, text, moment, region)
+            execution.run_at(statements, moment)
+        elif constraint is not None:
+            execution.run_in_session(statements, constraint)
         else:
-            found = session.execute(name, text, constraint, region, create=create_it)
-        reports.executed(found, as_json=as_json)
+            execution.run_sql(statements)
