@@ -23,7 +23,7 @@ from raylite.router.client.background import background
 from raylite.router.client.database import run_file
 from raylite.router.client.results import results_of
 from raylite.router.client.sync import Database, Statement
-from raylite.router.transfer.input_files import read_utf8
+from raylite.router.transfer.input_files import read_sql
 from raylite.router.transfer.pipes import is_stream
 
 _QUERIES: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
@@ -124,9 +124,9 @@ def _are_queries(statements: Sequence[str]) -> bool:
 
 def _short_text(path: Path) -> str:
     """Return the SQL of a small regular file, or "". The reader of the whole file reports any problem."""
-    with suppress(Invalid, OSError, UnicodeDecodeError):
+    with suppress(Invalid, OSError):
         if not is_stream(path) and path.stat().st_size <= limits.SQL_BYTES:
-            return read_utf8(path, limits.SQL_BYTES).decode()
+            return read_sql(path)
     return ""
 
 

@@ -91,6 +91,12 @@ def test_file_is_one_transaction_and_prints_its_rows(shop, tmp_path):
     assert "1,200 rows changed" in printed
 
 
+def test_comment_that_ends_in_a_carriage_return_hides_no_write_after_a_query(shop, tmp_path):
+    (tmp_path / "input.sql").write_bytes(b"SELECT 1;\r-- rows\rINSERT INTO t VALUES (1);")
+    cli("execute", "shop", "--file", tmp_path / "input.sql")
+    assert values(shop) == [1]
+
+
 def test_timeout_reaches_the_client(shop, tmp_path):
     path = tmp_path / "input.sql"
     path.write_text("DELETE FROM t")
