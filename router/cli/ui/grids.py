@@ -122,12 +122,7 @@ class DataGrid(Grid):
         self._columns, self._is_editable = columns, editable
         self._rows = self._encode(rows)  # the browser builds a new grid, which asks for them
         self.element.options["columnDefs"] = [
-            {
-                "colId": str(index),
-                "headerName": column.name,
-                "headerTooltip": f"{column.name} {column.type}".strip(),
-                "width": _width(column.name, [row[index] for row in rows.values()]),
-            }
+            _data_column(index, column, [row[index] for row in rows.values()])
             for index, column in enumerate(columns)
         ]
         self.element.options.pop("rowSelection", None)
@@ -153,9 +148,19 @@ class DataGrid(Grid):
         return {"text": display(value), "kind": kind_of(value), "edit": edit}
 
 
-def _width(title: str, values: Sequence[Value]) -> int:
-    longest = max(len(title) + 3, max((len(display(value)) for value in values), default=0))
-    return min(max(8 * longest + 36, 100), 520)
+def _data_column(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
+    """Define a column that fits these values. Columns share the spare width, because later pages can need more."""
+    longest = max(len(column.name) + 3, max((len(display(value)) for value in values), default=0))
+    width = min(max(8 * longest + 36, 100), 520)
+    is_numeric = {kind_of(value) for value in values} - {"null"} == {"number"}
+    return {
+        "colId": str(index),
+        "headerName": column.name,
+        "headerTooltip": f"{column.name} {column.type}".strip(),
+        "headerClass": "ag-right-aligned-header" if is_numeric else "",
+        "minWidth": width,
+        "flex": width,
+    }
 
 
 class Pager:

@@ -21,7 +21,10 @@ from raylite.router.cli.ui.watched import Watched
 from raylite.router.client.background import background
 from raylite.router.client.process import process
 
-pytestmark = pytest.mark.parametrize("page", [(1440, 900, "light")], ids=["wide"], indirect=True)
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.parametrize("page", [(1440, 900, "light")], ids=["wide"], indirect=True),
+]
 
 BIG = 2**53 + 1
 SHOP = """
