@@ -83,6 +83,8 @@ def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str,
 
 def draw(chart: ui.echart, options: dict[str, Any]) -> None:
     """Has the chart show this."""
+    if chart.options == options:  # the map has thousands of points, and rarely changes
+        return
     chart.options.clear()
     chart.options.update(options)
     chart.update()

@@ -27,6 +27,8 @@ from raylite.router.cli.ui.watched import Watched
 from raylite.router.client import api
 
 COOKIE: Final = "raylite-ui"
+RECONNECT_SECONDS: Final = 60.0
+"""A browser that is silent for longer reloads the page, which discards its filters and the text in the SQL editor."""
 
 
 class Locked:
@@ -64,7 +66,7 @@ def application(watched: Watched, key: str) -> FastAPI:
     downloads = Downloads()
     app.add_api_route(ROUTE, downloads.send)
     Pages(watched, api.connect, api.settings().regions, downloads)
-    ui.run_with(app, title="raylite", show_welcome_message=False)
+    ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=RECONNECT_SECONDS)
     app.add_middleware(Locked, key=key)
     return app
 
