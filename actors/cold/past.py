@@ -15,7 +15,6 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import Files, RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -23,7 +22,6 @@ from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
 from raylite.policies.limits import COLD_CACHE_BYTES, COLD_LEFTOVER_SECONDS
-from raylite.policies.query import Query
 from raylite.policies.status import Verified
 
 _SUFFIX: Final = ".database"
@@ -107,12 +105,6 @@ def forget(directory: Path, database_id: str) -> None:
     """Removes what such a directory has of a database that is deleted. Blocks."""
     for path in directory.glob(f"{database_id}.*"):
         path.unlink(missing_ok=True)
-
-
-def execute(path: Path, query: Query, seconds: float, config: Config = DEFAULT_CONFIG) -> Execution:
-    """What a query finds in such a file."""
-    with contextlib.closing(Engine.past(path, config)) as engine:
-        return engine.execute(query, seconds)
 
 
 def check_integrity(path: Path) -> list[str]:
