@@ -17,7 +17,7 @@ from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import Tracer
-from raylite.policies.errors import Interrupted
+from raylite.policies.errors import Interrupted, StorageFull
 from raylite.policies.query import Rows, Statement
 
 
@@ -28,6 +28,9 @@ class BatchSink(Protocol):
     def has_started(self) -> bool:
         """Whether `start` was called. The statement must not run again then."""
         ...
+
+    def check_space(self, size_bytes: int) -> None:
+        """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk lacks the room."""
 
     def start(self, first: Rows) -> float | None:
         """Open a cursor, because more rows follow `first`. Return the statement's new timeout, if it changes."""
@@ -64,15 +67,29 @@ class Batcher:
             yield row
         else:
             return
-        if self.sink is not None:
-            self._start_cursor(self.sink, statement, run)
-            self._add_batches(self.sink, chain((row,), rows), max_rows, max_bytes)
-        elif self._trace.is_impatient:
-            self._trace.aside = run.compiled.sql
-            raise Interrupted("the query")
+        later = chain((row,), rows)
+        if self.sink is None:
+            if self._trace.is_impatient:
+                self._trace.aside = run.compiled.sql
+                raise Interrupted("the query")
+            yield from later
+            return
+        try:
+            self.sink.check_space(max_bytes)
+        except StorageFull as full:
+            yield from self._without_cursor(later, full)
         else:
-            yield row
+            self._start_cursor(self.sink, statement, run)
+            self._add_batches(self.sink, later, max_rows, max_bytes)
+
+    def _without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
+        """Keep reads available on a full disk. Raise `full` if the rows do not fit in one response."""
+        try:
             yield from rows
+        except apsw.InterruptError:
+            if self._trace.result_limits.is_exceeded:
+                raise full from None
+            raise
 
     def _start_cursor(self, sink: BatchSink, statement: Statement, run: StatementRun) -> None:
         if self._authorizer.asked:  # SQLite compiled the statement again, so the schema may have changed

@@ -198,6 +198,13 @@ class Cursor:
             return execution
         return msgspec.structs.replace(execution, cursor=self.id)
 
+    def check_space(self, size_bytes: int) -> None:
+        """See `BatchSink`."""
+        try:
+            self._cursors.check_space(size_bytes)
+        except OSError as error:
+            raise self._disk_error(error, self._cursors.folder) from error
+
     def start(self, first: Rows) -> float | None:
         """See `BatchSink`. After an early response, the client's timeout applies to each of its fetches instead."""
         self._sizes: list[int] = []
@@ -215,9 +222,9 @@ class Cursor:
         """See `BatchSink`."""
         self.check()
         data, path = msgspec.msgpack.encode(rows), self._path(self._stored)
+        self.check_space(len(data))
+        self._stored += 1
         try:
-            self._cursors.check_space(len(data))
-            self._stored += 1
             path.write_bytes(data)
         except OSError as error:
             raise self._disk_error(error, path) from error

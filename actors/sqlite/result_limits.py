@@ -52,6 +52,11 @@ class ResultLimits:
         self.rows = self.bytes = self._name_bytes_per_row = 0
         self._max_bytes, self._is_d1 = self._config.result_bytes, False
 
+    @property
+    def is_exceeded(self) -> bool:
+        """Whether the results so far have too many rows or bytes."""
+        return self.rows > self._max_rows or self.bytes > self._max_bytes
+
     def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
         """Return the rows and bytes at which a batch is full. The batch's last row must still fit in a result."""
         rows = max(1, batch_bytes // _LEAST_ROW_BYTES)

@@ -22,6 +22,7 @@ from tests.services.python_system import PythonSystem, python_system
 from raylite import dbapi
 from raylite.actors.primary.primary import Primary
 from raylite.actors.sqlite.cursors import Cursors
+from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.cursor import FetchCursor, RenewCursor
@@ -31,6 +32,7 @@ from raylite.router.client.sync import Database
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 BATCH_ROWS, ROWS = 10, 95
 ALL = "SELECT i FROM t ORDER BY i"
+WIDE = "SELECT zeroblob(700) FROM t"
 EXPECTED = [(one,) for one in range(ROWS)]
 COUNTING = "WITH RECURSIVE c(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c) "
 STALLING = f"{COUNTING} SELECT i FROM c WHERE i < 25"
@@ -124,7 +126,7 @@ def test_result_of_one_batch_needs_no_cursor(served: PythonSystem, database: Dat
 
 
 def test_batches_are_limited_by_bytes(database: Database) -> None:
-    with database.prepare("SELECT zeroblob(700) FROM t").stream() as stream:
+    with database.prepare(WIDE).stream() as stream:
         assert [len(batch) for batch in stream] == [2] * 47 + [1]
 
 
@@ -274,12 +276,29 @@ def test_number_of_cursors_is_limited(database: Database, monkeypatch: pytest.Mo
 
 def test_disk_space_of_cursors_is_limited(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     with database.transaction() as transaction, monkeypatch.context() as patch:
-        patch.setattr(limits, "CURSOR_BYTES", 100)
+        patch.setattr(limits, "CURSOR_BYTES", 2 * limits.CURSOR_BATCH_BYTES)
         with pytest.raises(LimitExceeded, match="unread rows"):
-            transaction.prepare(ALL).stream()
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=limits.CURSOR_FREE_BYTES))
+            transaction.prepare(WIDE).stream()
+    free = limits.CURSOR_FREE_BYTES + 2 * limits.CURSOR_BATCH_BYTES
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    with database.transaction() as transaction, pytest.raises(StorageFull):
+        transaction.prepare(WIDE).stream()
+
+
+def test_reads_continue_on_a_full_disk(
+    connection: dbapi.Connection, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    assert connection.execute(ALL).fetchall() == EXPECTED
+    start = ResultLimits.start
+
+    def start_with_a_low_limit(self: ResultLimits) -> None:
+        start(self)
+        self._max_bytes = 4 * limits.CURSOR_BATCH_BYTES
+
+    monkeypatch.setattr(ResultLimits, "start", start_with_a_low_limit)
     with pytest.raises(StorageFull):
-        [*database.prepare(ALL).stream()]
+        database.prepare(WIDE).stream()
 
 
 def test_program_writes_and_commits_while_it_iterates(connection: dbapi.Connection) -> None:
