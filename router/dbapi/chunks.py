@@ -96,6 +96,17 @@ def counting_from(done: int) -> Generator[None]:
         raise
 
 
+def report_kept(error: errors.Error, done: int) -> None:
+    """Make an error say that the first `done` rows remain in the transaction, unless the transaction was lost."""
+    if isinstance(error.__cause__, own.TransactionLost):
+        return
+    error.may_have_applied = True
+    if not isinstance(error, errors.IntegrityError):  # programs parse that message
+        rest = error.message.replace(" Nothing was run.", "").removesuffix(" Nothing was run").rstrip(".")
+        error.message = f"{rest}. The changes of the first {done:,} rows remain in the open transaction."
+    error.args = (error.message, error.sqlite_errorcode, True)
+
+
 def _validated(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
     with counting_from(done), errors.translating():
         return with_rows(sql, chunk)

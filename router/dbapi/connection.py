@@ -26,7 +26,7 @@ from raylite.router.client.cursors import Batch, LaterBatches, in_batches
 from raylite.router.client.parameters import checked
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.chunks import chunks, counting_from, read_ahead
+from raylite.router.dbapi.chunks import chunks, counting_from, read_ahead, report_kept
 from raylite.router.dbapi.control import check_alone, isolation_level_of, leading_words, savepoint_name
 from raylite.router.dbapi.cursor import Cursor
 from raylite.router.dbapi.like import matching_case
@@ -401,24 +401,32 @@ class Connection:
         if self._transaction is not None:
             return self._run_chunks(texts, word)
         with read_ahead(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
-            if not are_several or self._transaction is not None or self._begins(word):
+            if not are_several or self.in_transaction or self._begins(word):
                 return self._run_chunks(texts, word)
-            try:
-                self.run_one("BEGIN", ())
-                changes = self._run_chunks(texts, word)
-                self._commit()
-            except BaseException:  # an interrupt, too
-                self._end(Transaction.rollback)
-                raise
-            return changes
+            return self._commit_chunks(texts, word)
 
-    def _run_chunks(self, texts: Iterator[Text], word: str) -> int:
+    def _commit_chunks(self, texts: Iterator[Text], word: str) -> int:
+        """Run all chunks in one transaction. Other threads do not share it, or its rollback would undo their writes."""
+        private = Connection(self._session, self.timeout, self._seen)
+        private._settings = self._settings
+        with private:
+            private.run_one("BEGIN", ())
+            changes = private._run_chunks(texts, word, keeps_earlier=False)
+        self.total_changes += private.total_changes
+        return changes
+
+    def _run_chunks(self, texts: Iterator[Text], word: str, *, keeps_earlier: bool = True) -> int:
         done = changes = 0
-        for text in texts:
-            self.check_open()
-            with counting_from(done):
-                changes += self._ask([text], Mode.MANY, word).results[0].meta.own_changes
-            done += len(text.rows)
+        try:
+            for text in texts:
+                self.check_open()
+                with counting_from(done):
+                    changes += self._ask([text], Mode.MANY, word).results[0].meta.own_changes
+                done += len(text.rows)
+        except errors.Error as error:
+            if done and keeps_earlier and self._transaction is not None:
+                report_kept(error, done)
+            raise
         return changes
 
     def run_script(self, sql: object) -> None:

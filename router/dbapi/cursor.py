@@ -128,7 +128,8 @@ class Cursor:
 
         Any number of parameter sets is sent in chunks, and the output of `RETURNING` is discarded. After an error, the
         failed chunk is rolled back. If the call ran in a transaction that stays open, the earlier chunks remain in
-        that transaction. With `autocommit=True` and no open transaction, all chunks are rolled back.
+        that transaction, and the error's `may_have_applied` attribute is true. With `autocommit=True` and no open
+        transaction, all chunks are rolled back.
 
         In an open transaction, the sets of a generator are sent as they are produced. Otherwise the generator runs to
         its end before the transaction starts, and a temporary file holds the sets.

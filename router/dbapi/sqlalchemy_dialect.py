@@ -6,7 +6,7 @@ A transaction begins with its first write, as with Python's own driver for SQLit
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -200,6 +200,9 @@ class _Connection(dbapi.Connection):
 
     def _ask(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         return _awaited(self._thread, super()._ask, texts, mode, word)
+
+    def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
+        return _awaited(self._thread, super()._commit_chunks, texts, word)
 
     def next_batch(self, later: LaterBatches) -> Batch:
         """See `dbapi.Connection.next_batch`."""

@@ -60,10 +60,38 @@ def test_failed_chunk_undoes_all_in_autocommit_mode(
     connection: dbapi.Connection, chunks: list[int], last: int, kind: type[Exception]
 ) -> None:
     connection.autocommit = True
-    with pytest.raises(kind, match="row 14: "):
+    with pytest.raises(kind, match="row 14: ") as raised:
         connection.executemany(INSERT, [(one, bytes(1000)) for one in (*range(13), last)])
+    assert not raised.value.may_have_applied
     assert not connection.in_transaction
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
+
+
+@pytest.mark.parametrize("last", [0, 1 << 70])
+def test_error_reports_the_chunks_that_remain(
+    connection: dbapi.Connection, chunks: list[int], last: int
+) -> None:
+    with pytest.raises(dbapi.DatabaseError, match="row 14: ") as raised:
+        connection.executemany(INSERT, [(one, bytes(1000)) for one in (*range(13), last)])
+    assert raised.value.may_have_applied
+    assert "Nothing was run" not in str(raised.value)
+    assert connection.execute("SELECT count(*) FROM t").fetchone() == (12,)
+
+
+def test_other_threads_do_not_join_the_transaction_of_autocommitted_chunks(
+    connection: dbapi.Connection, chunks: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A failed chunk would roll back the writes of those threads, which were reported as committed."""
+    connection.autocommit, ask, shared = True, dbapi.Connection._ask, set[bool]()
+
+    def record(self: dbapi.Connection, texts: list[Statement], mode: Mode, word: str) -> Any:
+        shared.add(connection.in_transaction)
+        return ask(self, texts, mode, word)
+
+    monkeypatch.setattr(dbapi.Connection, "_ask", record)
+    assert connection.executemany(INSERT, [(one, bytes(1000)) for one in range(14)]).rowcount == 14
+    assert (shared, connection.total_changes) == ({False}, 14)
+    assert connection.execute("SELECT count(*) FROM t").fetchone() == (14,)
 
 
 def test_generator_runs_before_the_transaction_starts(
