@@ -1,0 +1,68 @@
+"""Cursors under faults: the output gate, broken connections and a failover."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.simulation.system.helpers import core_of, insert, until, used
+from tests.simulation.system.system import Driver, System
+from tests.simulation.system.workload import prepared
+
+from raylite.policies import limits
+from raylite.policies.errors import CursorLost
+from raylite.policies.system import primary_name
+from raylite.router.client.database import AsyncDatabase
+
+ALL = "SELECT n FROM t ORDER BY n"
+EXPECTED = [(one,) for one in range(11)]
+
+
+async def filled(driver: Driver) -> AsyncDatabase:
+    """Return a database whose table needs six batches."""
+    limits.CURSOR_BATCH_BYTES = 256
+    limits.CURSOR_FREE_BYTES = 0  # the simulated nodes share a small real disk
+    database = await prepared(driver, "shop")
+    await database.executemany("INSERT INTO t VALUES (?)", EXPECTED)
+    return database
+
+
+def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database = await filled(driver)
+        cursors = system.service(primary_name("shop"))._cursors
+        for disk in system.disks.values():
+            disk.sync_seconds = 0.5
+        confirmation = core_of(system).leader.confirmation
+        write = asyncio.create_task(insert(database, 11))
+        await until(lambda: confirmation.unconfirmed)
+        opening = asyncio.create_task(database.prepare(ALL).stream())
+        await until(cursors.any_open)
+        assert confirmation.unconfirmed, "the statement has read a write that has no quorum"
+        async with await opening as stream:
+            assert not confirmation.unconfirmed
+            assert [row async for row in stream.rows()] == [*EXPECTED, (11,)]
+        await write
+
+    used(use)
+
+
+def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
+    async def use(system: System, driver: Driver) -> None:
+        database, found = await filled(driver), list[object]()
+        cursors = system.service(primary_name("shop"))._cursors
+        async for batch in await database.prepare(ALL).stream():
+            found += batch
+            await asyncio.sleep(system.network.latency())
+            system.network.reset(driver.process)
+        assert found == EXPECTED
+        await until(lambda: not cursors.any_open() and not [*cursors.folder.iterdir()], 90)
+
+        stream = await database.prepare(ALL).stream()
+        assert await anext(stream) == EXPECTED[:2]
+        system.kill(primary_name("shop"))
+        with pytest.raises(CursorLost):
+            [batch async for batch in stream]
+        assert [row async for row in (await database.prepare(ALL).stream()).rows()] == EXPECTED
+
+    used(use)
