@@ -231,6 +231,13 @@ def test_invalid_command_is_explained(shop, script, message):
     assert "\x1b" not in stderr
 
 
+def test_typed_bytes_that_are_not_utf8_do_not_end_the_shell(shell, tmp_path, capsys):
+    shell.run_text("SELECT 'caf\udce9';")
+    assert "cannot be encoded as UTF-8" in capsys.readouterr().err
+    shell.run_text(".once out.txt\n.print caf\udce9")
+    assert (tmp_path / "out.txt").read_text() == "caf\\udce9\n"
+
+
 def test_unwritable_output_file_fails(shop):
     assert "missing/a.csv: No such file" in piped(".output missing/a.csv\nSELECT 1;", status=1).stderr
 

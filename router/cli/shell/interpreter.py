@@ -170,7 +170,7 @@ def _pointer(sql: str, offset: int) -> str:
     """Return two more lines for an error message, which point to a byte offset in the SQL. -1 gives no lines."""
     if offset < 0:
         return ""
-    before = sql.encode()[:offset].decode(errors="ignore")
+    before = sql.encode(errors="replace")[:offset].decode(errors="ignore")
     left = escape(before.rpartition("\n")[2][-_CONTEXT_CHARACTERS:].replace("\t", " "))
     right = escape(sql[len(before) :].partition("\n")[0][:_CONTEXT_CHARACTERS].rstrip().replace("\t", " "))
     return f"\n  {left}{right}\n  {' ' * cell_len(left)}^"

@@ -62,7 +62,9 @@ class Printer:
 
         With `once`, the file is closed after the next command that prints a result.
         """
-        file = self._stdout if path is None else path.open("w", encoding="utf-8", newline="")
+        file = self._stdout
+        if path is not None:
+            file = path.open("w", encoding="utf-8", errors="backslashreplace", newline="")
         previous, self._file = self._file, file
         self._once, self._has_printed = once, False
         if previous is not self._stdout:
