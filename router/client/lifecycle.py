@@ -9,7 +9,6 @@ import time
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -92,24 +91,35 @@ def init(
         address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
     )
     with process.lock:
-        if process.settings is not None:
-            if process.is_connected:
-                check_running_config(options.overrides, process.settings.config)
-                return
-            if options == Options():  # `connect` must find the same databases as before
-                options = _previous_options()
-            forget_lost_cluster()
-        _connect(options)
+        if process.settings is not None and process.is_connected:
+            check_running_config(options.overrides, process.settings.config)
+            return
+        forget_lost_cluster()
+        if process.has_lost_cluster and options == Options():
+            _reconnect()
+        else:
+            _connect(options, address)
 
 
-def _connect(options: Options) -> None:
-    """Join or start a system."""
+def _reconnect() -> None:
+    """Return to the system that this process used before `ray.shutdown()`, so that it finds the same databases."""
+    # The program may have given the address to `ray.init` only.
+    address = process.ray_address if system.is_listening(process.ray_address) else process.options.address
+    try:
+        _connect(process.options, address)
+    except BaseException:
+        process.has_lost_cluster = True  # otherwise a retry would start a system in the default directory
+        raise
+
+
+def _connect(options: Options, address: str | None) -> None:
+    """Join or start a system in the Ray cluster at `address`."""
     path, seconds = system.data_directory(options.data_dir), checked_hibernation(options.hibernate)
     kept = checked_retention(options.retention)
     names, places = parse(options.regions if options.regions is not None else DEFAULT)
     with ExitStack() as undo:
         undo.callback(shutdown)
-        embedded = _enter_ray(options.address, path, options.cold)
+        embedded = _enter_ray(address, path, options.cold)
         _record_membership(options)
         start = partial(
             system.start_system,
@@ -134,18 +144,12 @@ def _record_membership(options: Options) -> None:
     process.cluster, process.ray_address, process.options = nodes.cluster_name(), nodes.address(), options
 
 
-def _previous_options() -> Options:
-    """Return the options that lead back to the system that this process used before `ray.shutdown()`."""
-    if system.is_listening(process.ray_address):  # the program may have given the address to `ray.init` only
-        return replace(process.options, address=process.ray_address)
-    return process.options
-
-
 def forget_lost_cluster() -> None:
     """Release what is left of the connection if `ray.shutdown()` has ended it."""
     if process.settings is not None and not process.is_connected:
         process.started_ray = False  # a newer connection to Ray belongs to the program
         shutdown()
+        process.has_lost_cluster = True
 
 
 def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
@@ -252,7 +256,7 @@ def _leave() -> None:
                 system.forget_cluster_file(process.owned.path, node)
             process.owned.disown()
             process.owned = None
-        process.joined_as = 0
+        process.joined_as, process.has_lost_cluster = 0, False
 
 
 def _remove(folder: Path) -> None:

@@ -43,6 +43,7 @@ class Process:
         options: The arguments of the `init` call that connected.
         ray_address: The address of the Ray cluster.
         cluster: The name of the Ray cluster. See `nodes.cluster_name`.
+        has_lost_cluster: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called since.
         lock: Held while the process connects or disconnects.
         settings: The system's settings, or None if the process is not connected.
         owned: The data directory that this process has locked for an embedded node.
@@ -59,6 +60,7 @@ class Process:
         self.options = Options()
         self.ray_address = ""
         self.cluster = ""
+        self.has_lost_cluster = False
         self.lock = threading.RLock()
         self.settings: Settings | None = None
         self.owned: DataDirectory | None = None

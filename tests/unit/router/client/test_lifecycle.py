@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from raylite.actors.cluster import nodes, system
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import api, connecting
+from raylite.router.client import api, connecting, lifecycle
 from raylite.router.client.handle_router import SystemReference
 from raylite.router.client.process import process
 
