@@ -38,6 +38,7 @@ from raylite.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies import routing as _routing  # noqa: F401 - programs write `raylite.policies.routing.NAME`
 from raylite.policies.versions import RELEASE
 
 if TYPE_CHECKING:

@@ -76,6 +76,31 @@ def test_init_keeps_its_options_after_ray_shutdown(ray, tmp_path):
     assert (process.options, ray.addresses) == (before, [HEAD, HEAD])
 
 
+def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, monkeypatch):
+    raylite.init(HEAD, data_dir=tmp_path)
+    ray.shutdown()
+    monkeypatch.setattr(lifecycle, "_start_node", lambda: ray.connect("embedded", {}))
+    with monkeypatch.context() as outage:
+        outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
+        with pytest.raises(raylite.Unreachable):
+            raylite.init()
+    raylite.init()
+    assert (ray.addresses, process.options.data_dir) == ([HEAD, HEAD], tmp_path)
+    raylite.shutdown()
+    raylite.init()
+    assert (ray.addresses[-1], process.options.data_dir) == ("embedded", None)
+
+
+def test_reconnection_follows_a_cluster_that_restarted_at_another_address(ray, tmp_path, monkeypatch):
+    moved = "10.0.0.1:6380"
+    for address in (HEAD, HEAD, moved):
+        system.write_cluster_file(tmp_path, system.ClusterFile(address, "", ()))
+        monkeypatch.setattr(system, "is_listening", address.__eq__)
+        raylite.init(data_dir=None if ray.addresses else tmp_path)
+        ray.shutdown()
+    assert ray.addresses == [HEAD, HEAD, moved]
+
+
 @pytest.mark.parametrize("address", [HEAD, "http://127.0.0.1:8265", "http://localhost:8265/"])
 def test_printed_addresses_join_with_the_recorded_token(ray, tmp_path, monkeypatch, address):
     system.write_cluster_file(
@@ -123,6 +148,9 @@ def test_fork_after_shutdown_may_not_reuse_ray(ray, monkeypatch):
 
 
 def test_importing_raylite_imports_neither_ray_nor_fastapi():
-    program = "import sys, raylite; print(sorted({'ray', 'fastapi'} & sys.modules.keys()))"
+    program = (
+        "import sys, raylite; raylite.policies.routing.Candidate; raylite.policies.errors.Error; "
+        "print(sorted({'ray', 'fastapi'} & sys.modules.keys()))"
+    )
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "[]\n"
     assert all(hasattr(raylite, name) for name in raylite.__all__)
