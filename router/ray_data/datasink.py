@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
+import pandas as pd
 from ray.data.block import Block, BlockAccessor
 from ray.data.datasource import Datasink, WriteResult
 
 from raylite.router.client import api
 from raylite.router.ray_data.staging import Receipt, Staging
-from raylite.router.tables.arrow_batches import from_arrow
+from raylite.router.tables.arrow_batches import from_arrow, from_pandas
+from raylite.router.tables.batches import Batch
 
 
 class StagingSink(Datasink[str]):
@@ -27,11 +29,15 @@ class StagingSink(Datasink[str]):
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
         """Stage one attempt. The receipt is text, because Ray carries it in a column of a block."""
-        batches = (
-            batch for block in blocks for batch in from_arrow(BlockAccessor.for_block(block).to_arrow())
-        )
+        batches = (batch for block in blocks for batch in _batches(block))
         return msgspec.json.encode(self._staging.stage(api.connect(self._database), batches)).decode()
 
     def on_write_complete(self, write_result: WriteResult[str]) -> None:
         """Keep the receipts of the attempts that Ray has accepted."""
         self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
+
+
+def _batches(block: Block) -> Iterator[Batch]:
+    if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
+        return from_pandas(block.reset_index(drop=True))
+    return from_arrow(BlockAccessor.for_block(block).to_arrow())

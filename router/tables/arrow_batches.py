@@ -78,10 +78,28 @@ def _from_series(name: str, series: pd.Series[Any]) -> Values:
             return Values.of(values)
         if types <= {dict, list, type(None)}:
             return _as_json(name, values)
+        groups = _positions_by_type(values)
+        if len(groups) > 1:
+            kinds = Kinds.NONE
+            for positions in groups:
+                part = _from_series(name, series.iloc[positions])
+                kinds |= part.kinds
+                for at, value in zip(positions, part.values, strict=True):
+                    values[at] = value
+            return Values(kinds, values)
     try:
         return _converted(name, pa.array(series, from_pandas=True))
     except (pa.ArrowException, OverflowError, TypeError) as error:
         raise _unconvertible(name, error) from error
+
+
+def _positions_by_type(values: list[Any]) -> list[list[int]]:
+    """Group the values other than None. Times with a zone and times without one count as two types."""
+    groups: dict[tuple[type, bool], list[int]] = {}
+    for at, value in enumerate(values):
+        if value is not None:
+            groups.setdefault((type(value), getattr(value, "tzinfo", None) is None), []).append(at)
+    return list(groups.values())
 
 
 def _converted(name: str, column: Any) -> Values:

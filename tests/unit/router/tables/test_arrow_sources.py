@@ -73,6 +73,21 @@ def test_data_frame_keeps_its_named_index_and_mixed_columns():
     ]
 
 
+def test_mixed_column_of_a_data_frame_converts_each_value_by_its_own_type():
+    values = [NOON.date(), NOON, None, NOON.replace(tzinfo=dt.UTC), 5]
+    table = read(
+        pd.DataFrame({"at": pd.Series(values, dtype=object), "v": ["a", bytearray(b"b"), True, 2, [3]]})
+    )
+    assert table.columns == {"at": "", "v": ""}
+    assert table.rows == [
+        ("2024-01-31", "a"),
+        ("2024-01-31 12:00:10", b"b"),
+        (None, 1),
+        ("2024-01-31 12:00:10+00:00", 2),
+        (5, "[3]"),
+    ]
+
+
 @pytest.mark.parametrize(
     ("source", "message"),
     [
