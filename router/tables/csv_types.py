@@ -27,6 +27,8 @@ _GROUPS: Final = f"{_SPACES}'’"
 """The separators of thousands that go with either decimal separator."""
 _CODE: Final = r"^-?0\d"
 _NEARLY_NUMBER: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
+_REAL_DIGITS: Final = 17
+"""The most significant digits that are needed to write any REAL."""
 _SET_DECIMAL: Final = "Set the decimal separator with `decimal=` or `--decimal`."
 
 
@@ -82,7 +84,7 @@ class ColumnProfile:
         self.has_comma = self.has_point = False
         self._has_minus = self._has_plus = self._is_code = self._is_long = self._overflows = False
         self._first = ""
-        self.example = self._misfit = ""
+        self.example = self._misfit = self._inexact = ""
 
     def observe(self, cells: Any) -> None:
         """Take the next cells into account."""
@@ -133,12 +135,16 @@ class ColumnProfile:
                 self._observe_long(cell)
 
     def _observe_long(self, cell: str) -> None:
-        """Note an integer that a REAL or an INTEGER would change."""
+        """Note a number that a REAL or an INTEGER would change."""
         if self.notations & {Notation.WHOLE_POINT, Notation.WHOLE_COMMA} or cell.lstrip("-+").isdigit():
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
             self._is_long = self._is_long or float(number) != number
             self._overflows = self._overflows or number > (1 << 63) - (cell[0] != "-")
+            if self._is_long and not self._inexact:
+                self._inexact = cell
+        elif not self._inexact and len(cell.strip("+-0.,")) > _REAL_DIGITS + 1:
+            self._inexact = cell if len(re.sub(r"\D", "", cell).strip("0")) > _REAL_DIGITS else ""
 
     def _describe_misfit(self, cleaned: Any, first_row: int) -> str:
         """Name the cell at which the last notation failed."""
@@ -167,6 +173,16 @@ class ColumnProfile:
                 f"column {shown(self.name)} is {self.wanted}, but {problem}",
                 f"Correct the value, or load the column as text with {_type_option(self.name, 'TEXT')}.",
             )
+
+    def rounding_note(self) -> str:
+        """Return a note if a cell has more digits than its value keeps, and otherwise ""."""
+        is_real = self.notation in (Notation.POINT, Notation.COMMA) or self.wanted is ColumnType.REAL
+        if not (self._inexact and is_real):
+            return ""
+        return (
+            f"Column {shown(self.name)} has numbers such as {shown(self._inexact)}, which were rounded to about 16 "
+            f"digits. To keep all digits, load the column as text with {_type_option(self.name, 'TEXT')}."
+        )
 
     def note(self) -> str:
         """Return what the user should know about the column, or ""."""
@@ -227,7 +243,7 @@ def choose_notations(columns: Sequence[ColumnProfile], delimiter: str, decimal: 
         column.check_wanted()
     if shows_comma and decimal is None:
         notes.append("Commas in numbers were read as decimal separators.")
-    return notes + [note for column in columns if (note := column.note())]
+    return notes + [note for column in columns for note in (column.note(), column.rounding_note()) if note]
 
 
 def _disambiguate(

@@ -120,9 +120,12 @@ def json_batches(
             records = chain(_unwrap(first[0], notes) if len(first) == 1 else first, records)
         block: list[Record] = []
         keys: set[str] = set()
-        end = _BLOCK_CHARACTERS
-        for number, record in enumerate(filter(None, records)):
-            if not number:
+        end, empty = _BLOCK_CHARACTERS, 0
+        for number, record in enumerate(records):
+            if not record:
+                empty += 1
+                continue
+            if number == empty:
                 notes += [note for name, value in record.items() if (note := date_note(name, value))]
             block.append(record)
             keys.update(record)
@@ -131,6 +134,8 @@ def json_batches(
                 block, keys, end = [], set(), scanner.position + _BLOCK_CHARACTERS
                 file.report()
         yield from _batches(block, target, options)
+        if empty:
+            notes.append(f"Empty objects were skipped: {empty:,}.")
 
 
 def _unwrap(document: Record, notes: list[str]) -> list[Record]:

@@ -196,3 +196,11 @@ def test_json_values_keep_their_types(parse, blocks):
     assert table.columns == {"a": "", "b": "INTEGER", "c": "TEXT", "d": "TEXT"}
     assert table.rows == [(1, 1, None, None), ("1", None, '{"k":[1,"é"]}', "18446744073709551616")]
     assert parse('{"a":9007199254740993}\n{"a":0.5}\n', "t.jsonl").columns == {"a": ""}
+
+
+def test_lost_digits_and_skipped_objects_are_noted(parse):
+    for cells in ("1.000000000000000001", "1.500\n9007199254740993"):
+        assert "were rounded" in parse(f"a\n{cells}\n").notes
+    for cells in ("0.30000000000000004\n-0.00012345678901234567\n1.50000000000000000000", "9007199254740993"):
+        assert not parse(f"a\n{cells}\n").notes
+    assert "Empty objects were skipped: 2." in parse('{}\n{"a": 1}\n{}\n', "t.jsonl").notes
