@@ -8,6 +8,7 @@ discards all other attempts. Comparing the attempts would not work, because a re
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
@@ -18,7 +19,7 @@ import msgspec
 from raylite.actors import machine
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, OutcomeUnknown, StatementError, Unavailable
+from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, StatementError, Unavailable
 from raylite.policies.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
 from raylite.router.client import loading
 from raylite.router.client.background import background
@@ -87,7 +88,8 @@ class Staging:
         imported = _retried(
             lambda: background.run(
                 loading.load_staged(database.inner, load, seconds), seconds + limits.THREAD_GRACE_SECONDS
-            )
+            ),
+            seconds,
         )
         return loading.loaded(self._target, columns, sum(one.rows for one in chosen), (), imported)
 
@@ -111,18 +113,23 @@ def _drop(database: Database, name: str) -> None:
     )
 
 
-def _retried(call: Callable[[], T]) -> T:
-    """Repeat an idempotent call while the database fails over or is overloaded."""
+def _retried(call: Callable[[], T], timeout_seconds: float = math.inf) -> T:
+    """Repeat an idempotent call while the database fails over or is overloaded.
+
+    A call that its own timeout interrupted is not repeated, because it would block other writes for as long again.
+    """
     unknown: OutcomeUnknown | None = None
     first_failure = 0.0
     for failures in count():
+        began = machine.boottime()
         try:
             return call()
         except Error as error:
             first_failure = first_failure if failures else machine.boottime()
             unknown = error if isinstance(error, OutcomeUnknown) else unknown
             has_time = machine.boottime() - first_failure < limits.STAGING_RETRY_SECONDS
-            if not (has_time and isinstance(error, Unavailable | OutcomeUnknown)):
+            timed_out = isinstance(error, Interrupted) and machine.boottime() - began >= timeout_seconds
+            if timed_out or not (has_time and isinstance(error, Unavailable | OutcomeUnknown)):
                 # A statement fails only if it ran, and so only if no earlier call was applied.
                 if unknown is None or unknown is error or isinstance(error, StatementError):
                     raise

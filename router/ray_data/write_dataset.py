@@ -47,7 +47,7 @@ def write_dataset(
     Raises:
         ParameterError: A column cannot be stored in SQLite, or the table lacks it.
         ConstraintError: A row violates a constraint. No row was written.
-        NotAllowed: Ray Data's checkpointing is enabled.
+        NotAllowed: Ray Data's checkpointing is enabled, or this process uses `raylite.local()`.
         OutcomeUnknown: Either all rows or none were written, and the database did not respond in time to say which.
 
     Example:
@@ -57,6 +57,11 @@ def write_dataset(
         assert raylite.write_dataset(ray.data.range(1000), "shop", "numbers").rows == 1000
         ```
     """
+    if api.is_local():  # a task would find no system in its Ray cluster, and would start one
+        raise NotAllowed(
+            "`write_dataset` with `raylite.local()`",
+            "Ray tasks cannot reach a local system. Omit `raylite.local()`, or use `Database.load`.",
+        )
     import ray.data  # noqa: PLC0415 - Ray Data takes a second to import, and is an extra
 
     from raylite.router.ray_data.datasink import StagingSink  # noqa: PLC0415

@@ -11,7 +11,7 @@ import raylite
 TASKS, ROWS = 2, 3000
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")
+@pytest.mark.filterwarnings("ignore")  # Ray Data's own
 def test_write_dataset_with_workers_killed_writes_every_row_once(database, tmp_path, monkeypatch):
     import ray.data
 

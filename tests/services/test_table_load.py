@@ -13,7 +13,7 @@ from tests.doc_examples import examples
 import raylite
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.policies import limits
-from raylite.router.client import loading
+from raylite.router.client import api, loading
 from raylite.router.ray_data import staging as staging_module
 from raylite.router.ray_data.staging import Staging
 from raylite.router.tables.arrow_batches import from_arrow
@@ -194,3 +194,24 @@ def test_commit_refuses_incomplete_staging_and_only_idle_staging_is_swept(databa
         with pytest.raises(raylite.ParameterError, match="rows are missing"):
             staging.commit(database, [receipt], ReadOptions(), 60)
     assert tables(database) == [active.name, newest.name]
+
+
+def test_commit_that_exceeds_its_timeout_is_not_repeated(database, monkeypatch):
+    calls, load_staged = [], loading.load_staged
+
+    async def count_calls(*arguments):
+        calls.append(arguments)
+        assert len(calls) == 1
+        return await load_staged(*arguments)
+
+    monkeypatch.setattr(loading, "load_staged", count_calls)
+    staging = Staging(database, "t")
+    with pytest.raises(raylite.errors.Interrupted, match="timeout"):
+        staging.commit(database, [staging.stage(database, batches([1]))], ReadOptions(), 1e-9)
+    assert tables(database) == [staging.name]
+
+
+def test_write_dataset_refuses_a_local_system(monkeypatch):
+    monkeypatch.setattr(api, "is_local", lambda: True)
+    with pytest.raises(raylite.NotAllowed, match="local"):
+        raylite.write_dataset(None, "shop", "t")
