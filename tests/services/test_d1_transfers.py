@@ -250,6 +250,8 @@ def test_an_import_that_fails_changes_nothing_and_says_why(tmp_path: Path) -> No
         assert failed["status"] == "error"
         assert failed["errors"] == [failed["error"]]
         assert "UNIQUE constraint failed: u.a: SQLITE_CONSTRAINT" in failed["error"]
+        denied = await imported(client, b"CREATE TABLE u (a);\nATTACH ':memory:' AS other;")
+        assert "line 2 of the SQL file: ATTACH" in denied["error"]
         refused = await client.post(f"{SHOP}/query", {"sql": "SELECT * FROM u"}, content_type=JSON)
         assert code(refused) == (400, 7500)
         assert not files(client)
