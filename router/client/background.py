@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import os
 import threading
@@ -17,6 +16,7 @@ import uvloop
 from raylite.actors.executor import DaemonExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown
+from raylite.router.client.exit_order import at_exit
 
 T = TypeVar("T")
 _TURN_SECONDS = 0.5
@@ -32,7 +32,7 @@ class Background:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         os.register_at_fork(after_in_child=self._forget)
-        atexit.register(self.stop)
+        at_exit(self.stop)
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:

@@ -25,6 +25,7 @@ from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
 from raylite.router.client.background import background
 from raylite.router.client.caller import FORKED
+from raylite.router.client.exit_order import postpone_ray_shutdown
 from raylite.router.client.process import Options, process
 
 
@@ -140,6 +141,7 @@ def _connect(options: Options, address: str | None) -> None:
 
 
 def _record_membership(options: Options) -> None:
+    postpone_ray_shutdown()
     process.joined_as = process.used_ray_as = os.getpid()
     process.cluster, process.ray_address, process.options = nodes.cluster_name(), nodes.address(), options
 

@@ -40,6 +40,7 @@ from raylite.errors import (
 )
 from raylite.policies import routing as _routing  # noqa: F401 - programs write `raylite.policies.routing.NAME`
 from raylite.policies.versions import RELEASE
+from raylite.router.client import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
 
 if TYPE_CHECKING:
     from raylite.policies.config import Config

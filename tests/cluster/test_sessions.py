@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -45,3 +47,20 @@ def test_session_that_wrote_is_passed_to_100_tasks(database: raylite.Database) -
     assert returned.execute("SELECT count(*) FROM t WHERE client = 3").rows == [(1,)]
     with database.transaction() as transaction, pytest.raises(raylite.NotAllowed, match="transaction"):
         read.remote(transaction, "", 0)
+
+
+EXIT_HANDLER = """
+import atexit, sys
+import raylite
+
+atexit.register(lambda: print(database.execute("SELECT 7")[0][0], raylite.connect(sys.argv[2]).name))
+raylite.init(data_dir=sys.argv[1])
+database = raylite.connect(sys.argv[2])
+database.execute("SELECT 1")
+"""
+
+
+def test_exit_handler_registered_before_first_use_can_query(system: Path, database: raylite.Database) -> None:
+    command = [sys.executable, "-c", EXIT_HANDLER, str(system), database.name]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert f"7 {database.name}" in done.stdout, done.stderr[-3000:]

@@ -1,0 +1,32 @@
+"""Keeps the process connected while the program's own `atexit` handlers run.
+
+`atexit` runs the newest handler first, and raylite imports Ray on first use. Ray's handler would therefore disconnect
+before a handler that the program registered between `import raylite` and that use. This module is imported with
+`raylite`, and runs the handlers of the later imports at that position.
+"""
+
+from __future__ import annotations
+
+import atexit
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+
+_handlers, _ray_handler = ExitStack(), ExitStack()
+_was_ray_imported = "ray" in sys.modules
+atexit.register(_ray_handler.close)
+atexit.register(_handlers.close)
+
+
+def at_exit(handler: Callable[[], object]) -> None:
+    """Run a handler at exit as if `import raylite` had registered it, and before Ray disconnects."""
+    _handlers.callback(handler)
+
+
+def postpone_ray_shutdown() -> None:
+    """Move Ray's exit handler to the position of `import raylite`, unless Ray was imported before that."""
+    if not _was_ray_imported:
+        shutdown = sys.modules["ray"].shutdown
+        atexit.unregister(shutdown)
+        _ray_handler.pop_all()
+        _ray_handler.callback(shutdown, _exiting_interpreter=True)
