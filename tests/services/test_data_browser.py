@@ -64,8 +64,8 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
     for values in ({"RowId": 1, columns[2]: "b"}, {"RowId": 1, columns[2]: "a"}, {}):
         fetch(db, table.insert(values))
     first, second = fetch(db, table.page([Filter(table.columns[2], "is not NULL")], Sort(2), 9, 0))
-    fetch(db, table.update(first[:1], columns[2], b"\x00"))
-    fetch(db, table.delete(second[:1]))
+    fetch(db, table.update(first, columns[2], b"\x00"))
+    fetch(db, table.delete(second))
     assert everything(db, table) == [[1, None, b"\x00", 7], [None, None, None, 7]]
 
 
@@ -76,9 +76,24 @@ def test_each_key_of_a_table_without_rowid_names_one_row(db):
     for k, n in keys:
         fetch(db, table.insert({"k": k, "n": n}))
     for number, row in enumerate(fetch(db, table.page((), None, 9, 0))):
-        assert db.execute(*table.update(row[:2], "v", number)).meta.changes == 1
-        assert db.execute(*table.delete(row[:2])).meta.changes == 1
+        assert db.execute(*table.update(row, "v", number)).meta.changes == 1
+        assert db.execute(*table.delete(row)).meta.changes == 1
     assert everything(db, table) == []
+
+
+@pytest.mark.parametrize("columns", ["k COLLATE NOCASE, v REAL", "k TEXT PRIMARY KEY, v REAL"])
+def test_edit_spares_a_row_that_has_taken_over_the_rowid(db, columns):
+    script = (
+        f"DROP TABLE IF EXISTS reused; CREATE TABLE reused ({columns}); INSERT INTO reused VALUES ('a', 1)"
+    )
+    table = create(db, "reused", script)
+    (stale,) = fetch(db, table.page((), None, 9, 0))
+    db.exec("DELETE FROM reused; INSERT INTO reused VALUES ('A', 1)")
+    (current,) = fetch(db, table.page((), None, 9, 0))
+    assert stale[0] == current[0]
+    for sql in (table.update(stale, "v", 2), table.delete(stale)):
+        assert db.execute(*sql).meta.changes == 0
+    assert db.execute(*table.update(current, "v", 2)).meta.changes == 1
 
 
 def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db):
@@ -95,7 +110,7 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
     assert fetch(db, view.page([Filter(view.columns[1], ">", "3")], Sort(1), 9, 0)) == [[2, 4]]
     assert [one.is_generated for one in describe(db, "base").columns] == [False, True]
     fetch(db, search.insert({"body": "old"}))
-    fetch(db, search.update([1], "body", "new"))
+    fetch(db, search.update([1, "old"], "body", "new"))
     assert everything(db, search) == [["new"]]
     with pytest.raises(raylite.StatementError, match="no such table"):
         describe(db, "missing")
@@ -111,6 +126,8 @@ def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
     assert max(map(len, shown)) == SHOWN_LENGTH + 1
     assert [editable_text(one, is_text=True) for one in shown] == [None, None, None, values[3]]
     assert everything(db, table) == [[one] for one in values]
+    for row in fetch(db, table.page((), None, 9, 0)):
+        assert db.execute(*table.delete(row)).meta.changes == 1
 
 
 def test_schema_has_constraints_references_indexes_and_triggers(db):

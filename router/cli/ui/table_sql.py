@@ -13,7 +13,8 @@ from raylite.router.client.sync import Database, Past
 from raylite.router.transfer.dump import quoted
 
 Source = Database | Past
-Key = Sequence[Value]
+PageRow = Sequence[Value]
+"""A row as `Table.page` selects it: the key, and then the shown values."""
 
 OWN_QUERY: Final = "/* raylite ui */ "
 """The start of the browser's own reads, which the Queries tab leaves out."""
@@ -100,11 +101,7 @@ class Table:
 
     def page(self, filters: Sequence[Filter], sort: Sort | None, limit: int, offset: int) -> Sql:
         """Select the key and then the columns of some rows. Long values are cut just beyond what a cell shows."""
-        shortened = [
-            f"CASE WHEN octet_length({name}) > {SHOWN_LENGTH} THEN {_shortened(name)} ELSE {name} END"
-            for name in (_qualified(column.name) for column in self.columns)
-        ]
-        text, params = self._select([*map(_qualified, self.key), *shortened], filters, sort)
+        text, params = self._select([*map(_qualified, self.key), *map(_shown, self.columns)], filters, sort)
         return Sql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
     def rows(self, filters: Sequence[Filter] = (), sort: Sort | None = None) -> Sql:
@@ -127,14 +124,16 @@ class Table:
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
         return Sql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
 
-    def update(self, key: Key, column: str, value: Value) -> Sql:
+    def update(self, row: PageRow, column: str, value: Value) -> Sql:
         """Change one value of one row."""
-        assignment = f"{quoted(column)} = ?{len(key) + 1}"
-        return Sql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {self._by_key()}", (*key, value))
+        where, params = self._identify(row)
+        assignment = f"{quoted(column)} = ?{len(params) + 1}"
+        return Sql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {where}", (*params, value))
 
-    def delete(self, key: Key) -> Sql:
+    def delete(self, row: PageRow) -> Sql:
         """Delete one row."""
-        return Sql(f"DELETE FROM {quoted(self.name)} AS t WHERE {self._by_key()}", key)
+        where, params = self._identify(row)
+        return Sql(f"DELETE FROM {quoted(self.name)} AS t WHERE {where}", params)
 
     def _select(self, expressions: Sequence[str], filters: Sequence[Filter], sort: Sort | None) -> Sql:
         # The key breaks ties. Otherwise a row could appear on two pages, or on none.
@@ -149,6 +148,26 @@ class Table:
         params = tuple(value for one in filters for value in one.params)
         return Sql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
 
+    def _identify(self, row: PageRow) -> Sql:
+        """Return a condition that matches the row only while its rowid still belongs to it.
+
+        SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
+        all values if the table has no primary key.
+        """
+        params, cells = [*row[: len(self.key)]], [*zip(self.columns, row[len(self.key) :], strict=True)]
+        compared = [cell for cell in cells if cell[0].key_position] or cells
+        marks: list[str] = []
+        for _, value in compared:
+            mark = f"?{len(params) + 1}"
+            if isinstance(value, str) and "\0" in value:  # such a string cannot be bound
+                marks.append(f"CAST({mark} AS TEXT)")
+                params.append(value.encode())
+            else:
+                marks.append(mark)
+                params.append(value)
+        shown = ", ".join(_shown(column) for column, _ in compared)
+        return Sql(f"{self._by_key()} AND ({shown}) IS ({', '.join(marks)})", params)
+
     def _by_key(self) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
         assert self.key, "only rows with a key can be changed"
@@ -161,6 +180,11 @@ class Table:
 def _qualified(column: str) -> str:
     """SQLite can read an unknown name in double quotes as a string, but not if it is qualified."""
     return f"t.{quoted(column)}"
+
+
+def _shown(column: Column) -> str:
+    name = _qualified(column.name)
+    return f"CASE WHEN octet_length({name}) > {SHOWN_LENGTH} THEN {_shortened(name)} ELSE {name} END"
 
 
 def _shortened(name: str) -> str:

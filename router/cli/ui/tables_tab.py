@@ -187,14 +187,12 @@ class TablesTab:
         column = table.columns[index]
         if text == editable_text(row[split + index], is_text=column.is_text):
             return
-        changes = await self._write(
-            [table.update(row[:split], column.name, parse(text, is_text=column.is_text))]
-        )
+        changes = await self._write([table.update(row, column.name, parse(text, is_text=column.is_text))])
         if changes is not None:
             ui.notify(
                 "Saved"
                 if changes
-                else "Not saved: the row no longer exists, or the table ignored the change."
+                else "Not saved: the row was changed or deleted, or the table ignored the change."
             )
         await self.refresh()
 
@@ -210,11 +208,11 @@ class TablesTab:
     async def _delete(self) -> None:
         if (table := self._table) is None:
             return
-        keys = [self._rows[one][: len(table.key)] for one in self._selected if one in self._rows]
-        if keys and await confirm(f"Delete {counted(len(keys), 'row')} from {table.name}?", "Delete"):
-            if (changes := await self._write([table.delete(key) for key in keys])) is not None:
+        rows = [self._rows[one] for one in self._selected if one in self._rows]
+        if rows and await confirm(f"Delete {counted(len(rows), 'row')} from {table.name}?", "Delete"):
+            if (changes := await self._write([table.delete(row) for row in rows])) is not None:
                 others = (
-                    " This includes the effects of foreign keys and triggers." if changes > len(keys) else ""
+                    " This includes the effects of foreign keys and triggers." if changes > len(rows) else ""
                 )
                 ui.notify(f"{counted(changes, 'row')} affected.{others}")
             await self.refresh()
