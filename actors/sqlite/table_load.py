@@ -36,7 +36,7 @@ _REPLACE: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
 class TableEngine(Engine):
-    """A writer that also loads rows into a table. Its SQL passes the authorizer like that of any client."""
+    """A writer that also loads rows into a table. Its SQL passes the same authorizer as any client's."""
 
     def load_table(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
         """Load the file's rows within `seconds`. After an error, the database is unchanged."""

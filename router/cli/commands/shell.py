@@ -37,7 +37,7 @@ from raylite.router.cli.rendering import MODES
 def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data_dir: Path | None) -> None:
     """Open an interactive SQL shell on a database.
 
-    The shell works like that of sqlite3. End each statement with a semicolon, and enter .help for the dot commands,
+    The shell resembles sqlite3. End each statement with a semicolon, and enter .help for the dot commands,
     such as .tables, .schema and .import. Tab completes names, and Ctrl-C cancels the running statement.
 
     Statements run on the primary. Outside BEGIN and COMMIT, each statement is committed separately.
