@@ -64,7 +64,7 @@ class CellReader:
         self._quotes_everything = False
         self.empty_rows = 0
         delimiter = re.escape(layout.delimiter)
-        self._empty_row = re.compile(rf"\n(?:[^\S\n]|{delimiter})*+\n")
+        self._empty_row = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
         lines.skip(layout.title_lines)
 
     def header(self) -> list[str]:
