@@ -171,7 +171,8 @@ import importlib, pkgutil, sys
 for name in ("alembic", "django", "flask", "pandas", "pyarrow", "sqlalchemy", "yoyo"):
     sys.modules[name] = None
 import raylite
-need_more = ("dataset", "sqlalchemy_dialect", "django_backend", "django.base", "yoyo_backend")
+need_more = ("dataset", "datasink", "sqlalchemy_dialect", "django_backend", "django.base", "yoyo_backend")
+need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_types", "tables.sources")
 for module in pkgutil.walk_packages(raylite.__path__, "raylite."):
     if not module.name.endswith(need_more):
         importlib.import_module(module.name)
