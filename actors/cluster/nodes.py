@@ -384,7 +384,9 @@ def disconnect() -> None:
 
 
 def address() -> str:
-    """Where others can join the cluster that this process is connected to."""
+    """Where others can join the cluster that this process is connected to; "" for none."""
+    if not is_connected():  # asked for its context, Ray would start a cluster by itself
+        return ""
     return ray_node.joinable(str(ray.get_runtime_context().gcs_address))
 
 

@@ -44,6 +44,7 @@ def stored(monkeypatch):
     )
     monkeypatch.setattr(nodes, "kv", fake)
     monkeypatch.setattr(nodes, "connect", lambda *_: pytest.fail("Ray was started"))
+    monkeypatch.setattr("ray.init", lambda *_, **__: pytest.fail("Ray started by itself"))
     monkeypatch.setattr(cluster, "start_head", lambda *_: pytest.fail("Ray was started"))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     return values
