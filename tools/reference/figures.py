@@ -132,6 +132,7 @@ def _tenants(results: Results) -> str:
     run = results["tenants"]
     killed, neighbour, migration = run["killed_host"], run["neighbour"], run["migration"]
     few, many = run["operator_ms_few"], run["operator_ms_all"]
+    first_step = run["databases"] + (run["total"] - run["databases"]) // 10
     p99 = [f"{neighbour[key]['p99_ms']:.0f} ms" for key in ("idle", "long_query", "out_of_memory")]
     return _measurements(
         (
@@ -157,8 +158,42 @@ def _tenants(results: Results) -> str:
             f"The requests of `status` and of `list`, with 100 and with {run['total']:,} databases",
             f"{few['status']:.0f} and {many['status']:.0f} ms; {few['list']:.0f} and {many['list']:.0f} ms",
         ),
-        (f"Memory of the whole system with {run['total']:,} databases", f"{run['total_mb'][-1]:,} MB"),
+        (
+            f"Memory of the whole system with {first_step:,} databases, and with {run['total']:,} after a skewed load",
+            f"{run['total_mb'][1]:,} and {run['total_mb'][-1]:,} MB",
+        ),
+        ("Requests that failed while those databases were created and used", str(run["errors"])),
     )
+
+
+def _loading(results: Results) -> str:
+    run = results["loading"]
+    ways = {
+        "csv": "Load CSV",
+        "parquet": "Load Parquet",
+        "arrow": "Load an Arrow stream",
+        "iterate": "Iterate",
+    }
+    sizes = table(
+        ("Time, and rise of the client's memory", *(f"{size['rows']:,} rows" for size in run["sizes"])),
+        (
+            (
+                label,
+                *(f"{size[way]['seconds']:.1f} s, {size[way]['rss_rise_mb']} MB" for size in run["sizes"]),
+            )
+            for way, label in ways.items()
+        ),
+    )
+    rates = run["rows_per_second"]
+    peers = {"postgres_copy": "PostgreSQL's COPY", "load": "`load`", "run_many": "`run_many`, not atomic"}
+    compared = table(
+        (f"Inserting a CSV file of {run['compared_rows']:,} rows", "Rows/s", "Relative"),
+        (
+            (label, f"{rates[way]:,}", f"{rates[way] / rates['postgres_copy']:.2f}×")
+            for way, label in peers.items()
+        ),
+    )
+    return f"{sizes}\n\n{compared}"
 
 
 def _fork(results: Results) -> str:
@@ -200,6 +235,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
         "D1 in workerd",
     ),
     "bulk": _bulk,
+    "loading": _loading,
     "failover": _failover,
     "footprint": _footprint,
     "tenants": _tenants,
