@@ -36,6 +36,7 @@ class Simulated(Machine):
     def __init__(self, loop: Loop, nodes: dict[str, Node], seed: int) -> None:
         self._loop, self._nodes = loop, nodes
         self._chance = Random(f"chance {seed}")
+        self._lock_owners: dict[int, object] = {}
 
     def boottime(self) -> float:
         return self._loop.now
@@ -71,8 +72,15 @@ class Simulated(Machine):
     def lock_file(self, descriptor: int) -> None:
         super().lock_file(descriptor)
         process, inode = running.get(), os.fstat(descriptor).st_ino
+        self._lock_owners[descriptor] = process
+
+        def close_if_owned() -> None:
+            # After this process released the lock, another may have locked the same file under the same number.
+            if self._lock_owners[descriptor] is process:
+                _close(descriptor, inode)
+
         if process is not None:
-            process.at_death.append(lambda: _close(descriptor, inode))
+            process.at_death.append(close_if_owned)
 
     def listen_beside(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
