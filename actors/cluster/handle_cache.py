@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 import ray as _ray
-from ray.core.generated import gcs_pb2
+
+from raylite.actors.cluster import ray_private
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_ALIVE: Final[int] = vars(gcs_pb2)["ActorTableData"].ALIVE  # the generated module has no type information
 _MOST_HANDLES: Final = 1024
 """Handles that are kept. Only actors with their own process have one, so few systems reach this number."""
 
@@ -29,7 +29,7 @@ class HandleCache:
         handle = self._handles.get(actor)
         if handle is None or not ray.is_initialized():
             return None
-        return handle if handle._get_local_state() == _ALIVE else None
+        return handle if ray_private.is_known_alive(handle) else None
 
     def put(self, actor: str, handle: Any) -> None:
         """Keep the result of a lookup."""

@@ -7,25 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from uuid import UUID
 
 import cloudpickle
 import msgspec
 import ray as _ray
-from ray import _raylet
-from ray._private import state as _state
 from ray.exceptions import RayError, RayTaskError
-from ray.experimental import internal_kv as _kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, ray_node
+from raylite.actors.cluster import compatibility, ray_node, ray_private
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
@@ -35,8 +30,6 @@ from raylite.policies.system import NAMESPACE, Node, RegistryPlan, SystemRecord
 from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
-state: Any = _state
-kv: Any = _kv
 REGION_LABEL = "ray.io/availability-region"
 ZONE_LABEL = "ray.io/availability-zone"
 NODE_LABEL = "ray.io/node-id"
@@ -48,8 +41,6 @@ _PLAN = b"registry-plan"
 _POLICY = b"routing-policy"
 _VERSION = b"version"
 _INCOMPATIBLE = b"incompatible-node:"
-
-_SAME = UUID(int=0)
 
 T = TypeVar("T")
 
@@ -191,7 +182,7 @@ def _cause(error: RayTaskError, node: str) -> object:
 def _task(function: Callable[..., object], **options: Any) -> Any:
     """A Ray task of this function. Ray takes each for another one, and remembers it as long as the system lives."""
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
-    made._uuid = _SAME
+    ray_private.share_definition(made)
     return made
 
 
@@ -248,10 +239,8 @@ def only_one(name: str, seconds: float) -> Generator[None]:
 
 def remember(plan: RegistryPlan) -> None:
     """Keeps the plan where Ray keeps its actors' names: whoever can start an actor can read it."""
-    kv._internal_kv_put(
-        _VERSION, compatibility.VERSION.encode(), overwrite=True, namespace=NAMESPACE.encode()
-    )
-    kv._internal_kv_put(_PLAN, msgspec.msgpack.encode(plan), overwrite=True, namespace=NAMESPACE.encode())
+    ray_private.kv_put(_VERSION, compatibility.VERSION.encode())
+    ray_private.kv_put(_PLAN, msgspec.msgpack.encode(plan))
 
 
 def remember_members(members: Members) -> None:
@@ -263,17 +252,17 @@ def remember_members(members: Members) -> None:
 
 def recall() -> RegistryPlan | None:
     """The plan that was kept last in this cluster. Raises `UnsupportedVersion` if another version kept it."""
-    found: bytes | None = kv._internal_kv_get(_PLAN, namespace=NAMESPACE.encode())
+    found = ray_private.kv_get(_PLAN)
     if not found:
         return None
-    version: bytes | None = kv._internal_kv_get(_VERSION, namespace=NAMESPACE.encode())
+    version = ray_private.kv_get(_VERSION)
     compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED)
     return _PLAN_DECODER.decode(found)
 
 
 def incompatible_nodes() -> list[str]:
     """Return the ids of the nodes that had another version of raylite when they were last asked."""
-    keys: list[bytes] = kv._internal_kv_list(_INCOMPATIBLE, namespace=NAMESPACE.encode())
+    keys = ray_private.kv_keys(_INCOMPATIBLE)
     return sorted(key.removeprefix(_INCOMPATIBLE).decode() for key in keys)
 
 
@@ -281,30 +270,30 @@ def _check_node(node: str, version: str) -> None:
     """Record whether a node is compatible, and raise `UnsupportedVersion` if it is not."""
     key = _INCOMPATIBLE + node.encode()
     if version != compatibility.VERSION:
-        kv._internal_kv_put(key, version.encode(), overwrite=True, namespace=NAMESPACE.encode())
+        ray_private.kv_put(key, version.encode())
         raise compatibility.node_mismatch(node, version)
-    kv._internal_kv_del(key, namespace=NAMESPACE.encode())
+    ray_private.kv_delete(key)
 
 
 def keep_policy(policy: bytes) -> None:
     """Keeps a pickled routing policy for as long as the cluster lives."""
-    kv._internal_kv_put(_POLICY, policy, overwrite=True, namespace=NAMESPACE.encode())
+    ray_private.kv_put(_POLICY, policy)
 
 
 def kept_policy() -> bytes:
     """The routing policy that was kept last, b"" for none."""
-    found: bytes | None = kv._internal_kv_get(_POLICY, namespace=NAMESPACE.encode())
+    found = ray_private.kv_get(_POLICY)
     return found or b""
 
 
 def is_running(handle: Any) -> bool:
     """Whether Ray takes this very actor for running: not dead, and not being started again."""
-    return bool(_actor(handle).get("State") == "ALIVE")
+    return bool(ray_private.actor_record(handle).get("State") == "ALIVE")
 
 
 def node_of(handle: Any) -> str:
     """The id of the node where this very actor is, or was last; "" if it never was anywhere."""
-    node = str(_actor(handle).get("Address", {}).get("NodeID", ""))
+    node = str(ray_private.actor_record(handle).get("Address", {}).get("NodeID", ""))
     return "" if set(node) == {"f"} else node
 
 
@@ -318,17 +307,11 @@ class Home(msgspec.Struct, frozen=True):
 def homes() -> dict[str, Home]:
     """Of all actors that live, by name."""
     machines = {one["NodeID"]: str(one["NodeManagerHostname"]) for one in ray.nodes()}
-    alive = [one for one in state.actors().values() if one["State"] == "ALIVE"]
+    alive = [one for one in ray_private.actor_records() if one["State"] == "ALIVE"]
     return {
         one["Name"]: Home(machines.get(one["Address"]["NodeID"], ""), one["StartTime"] / 1000)
         for one in alive
     }
-
-
-def _actor(handle: Any) -> dict[str, Any]:
-    """Ray's record of an actor. The one use of this private module of Ray's: its public API needs the dashboard."""
-    found: dict[str, Any] = state.actors(handle._actor_id.hex())
-    return found
 
 
 class Process:
@@ -364,13 +347,7 @@ def connect(address: str, options: dict[str, Any]) -> None:
 
 def is_connected() -> bool:
     """Return whether this process is a driver or worker of a Ray cluster. A Ray Client is neither."""
-    return bool(ray.is_initialized()) and not is_ray_client()
-
-
-def is_ray_client() -> bool:
-    """Return whether this process reaches Ray through Ray Client (`ray://`)."""
-    client = sys.modules.get("ray.util.client")
-    return client is not None and bool(client.ray.is_connected())
+    return bool(ray.is_initialized()) and not ray_private.is_ray_client()
 
 
 def cluster_name() -> str:
@@ -394,19 +371,3 @@ def own_region_label() -> str:
     """The region label of this process' node, "" if it has none."""
     labels: dict[str, str] = ray.get_runtime_context().get_node_labels()
     return labels.get(REGION_LABEL, "")
-
-
-def reread_token() -> None:
-    """Ray reads its authentication mode and token once; this makes it look at the environment again."""
-    private: Any = _raylet
-    private.Config.initialize("")
-    private.AuthenticationTokenLoader.instance().reset_cache()
-
-
-def cluster_token() -> str:
-    """The Ray cluster's token, "" if it has none. The one use of this private class of Ray's."""
-    loader: Any = getattr(_raylet, "AuthenticationTokenLoader", None)
-    if loader is not None:
-        return str(loader.instance().get_raw_token(ignore_auth_mode=True) or "")
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", Path.home() / ".ray" / "auth_token"))
-    return os.environ.get("RAY_AUTH_TOKEN") or (path.read_text().strip() if path.is_file() else "")

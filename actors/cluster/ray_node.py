@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import importlib
 import ipaddress
 import os
 import socket
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any
 
-from ray._private import ray_constants as _constants
-from ray._private import services as _services
-
+from raylite.actors.cluster import ray_private
 from raylite.policies.errors import ParameterError
-
-constants: Any = _constants
-services: Any = _services
 
 LOOPBACK = "127.0.0.1"
 NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
@@ -65,13 +58,12 @@ def listening_on(ip: str) -> Generator[None]:
 
     The setting is undone afterwards, because the process may join a multi-node cluster later.
     """
-    variable, constant = os.environ.get(_MULTI_NODE_VARIABLE), constants.ENABLE_RAY_CLUSTER
+    variable = os.environ.get(_MULTI_NODE_VARIABLE)
     os.environ.update(environment(ip))
-    constants.ENABLE_RAY_CLUSTER = ip != LOOPBACK  # Ray read the variable when it was imported
     try:
-        yield
+        with ray_private.constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
+            yield
     finally:
-        constants.ENABLE_RAY_CLUSTER = constant
         if variable is None:
             del os.environ[_MULTI_NODE_VARIABLE]
         else:
@@ -93,11 +85,6 @@ def is_published_loopback(address: str) -> bool:
     return address.rpartition(":")[0] == _LOOPBACK_ALIAS
 
 
-def as_ray_resolves(address: str) -> str:
-    """Return the "host:port" that Ray connects to when it is given `address`."""
-    return str(services.canonicalize_bootstrap_address(address))
-
-
 def _without_usage_stats(command: list[str]) -> list[str]:
     """Run the dashboard through `ray_dashboard.py`. Ray starts that process even with `include_dashboard=False`."""
     script = next(index for index, part in enumerate(command) if part.endswith("dashboard.py"))
@@ -114,26 +101,12 @@ def _discoverable(command: list[str]) -> list[str]:
     return [part.replace(usual, alias) for part in command]
 
 
-@contextmanager
-def adjusted_commands() -> Generator[None]:
+def adjusted_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
-    start = services.start_ray_process
-
-    def start_process(command: list[str], process_type: str, *args: object, **options: object) -> object:
-        if process_type == constants.PROCESS_TYPE_DASHBOARD:
-            command = _without_usage_stats(command)
-        elif process_type == constants.PROCESS_TYPE_RAYLET:
-            command = _discoverable(command)
-        return start(command, process_type, *args, **options)
-
-    services.start_ray_process = start_process
-    try:
-        yield
-    finally:
-        services.start_ray_process = start
+    return ray_private.adjusted_commands(dashboard=_without_usage_stats, raylet=_discoverable)
 
 
 def main() -> None:
     """Run Ray's command line."""
     with adjusted_commands():
-        importlib.import_module("ray.scripts.scripts").main()
+        ray_private.run_command_line()

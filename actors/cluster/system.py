@@ -19,6 +19,7 @@ from raylite.actors.cluster import (
     processes,
     ray_actors,
     ray_node,
+    ray_private,
     recovery,
     survey,
 )
@@ -143,7 +144,7 @@ def is_listening(address: str) -> bool:
 
 def check_not_ray_client(address: str = "") -> None:
     """Raise `NotAllowed` if this process uses Ray Client, or would use it to connect to `address`."""
-    if nodes.is_ray_client() or address.startswith("ray://"):
+    if ray_private.is_ray_client() or address.startswith("ray://"):
         raise NotAllowed(
             "connecting to raylite through Ray Client (ray://)",
             "A client needs direct connections to the cluster's nodes. Run the code in a Ray task or with "
@@ -170,7 +171,7 @@ def start_ray(address: str) -> None:
 def _is_loopback_only(address: str) -> bool:
     """Return whether Ray would miss the cluster at `address` by replacing loopback with the outward address."""
     is_replaced = ray_node.joinable(address) != address
-    return is_replaced and is_listening(address) and not is_listening(ray_node.as_ray_resolves(address))
+    return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
 
 
 def _connect(address: str, options: dict[str, Any]) -> None:
@@ -212,7 +213,7 @@ def join(cluster: ClusterFile) -> None:
     if cluster.token:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
-        nodes.reread_token()
+        ray_private.reread_token()
     start_ray(cluster.address)
 
 
@@ -256,7 +257,7 @@ def start_system(
     if all(one.record is None for one in (directory.holding(), *held.values())):
         _check_unclaimed(place_of_cold(directory, cold))
     record = directory.record(held.values())
-    key = derive_key((nodes.cluster_token() or record.secret).encode(), record.system_id)
+    key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
     address = cold_address(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,

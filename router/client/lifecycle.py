@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.cluster import data_format, final_upload, nodes, system
+from raylite.actors.cluster import data_format, final_upload, nodes, ray_private, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.executor import to_daemon_thread
@@ -328,7 +328,7 @@ def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
 
 def _start_node() -> None:
     system.start_ray("local")
-    process.node = system.ClusterFile(nodes.address(), nodes.cluster_token(), ())
+    process.node = system.ClusterFile(nodes.address(), ray_private.cluster_token(), ())
 
 
 def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:

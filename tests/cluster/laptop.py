@@ -13,7 +13,7 @@ from ray._private import services
 from tests.cluster.cold_reading import cold_rows
 
 import raylite
-from raylite.actors.cluster import nodes, system
+from raylite.actors.cluster import nodes, ray_private, system
 
 DATA = system.data_directory(None)
 
@@ -38,7 +38,7 @@ def check_node(dashboard):
     hosts = {line.split()[3].rpartition(":")[0] for line in listening}
     assert hosts - {"[::1]", "[::ffff:127.0.0.1]"} == {"127.0.0.1"}, hosts
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    opener.addheaders = [("Authorization", f"Bearer {nodes.cluster_token()}")]
+    opener.addheaders = [("Authorization", f"Bearer {ray_private.cluster_token()}")]
     for page, expected in (
         ("", b"Ray Dashboard"),
         ("api/v0/actors", b"primary:shop"),
@@ -66,7 +66,7 @@ def up():
     started = cli("up", "--regions", "enam")
     set_address("198.51.100.7")
     os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=started["token"])
-    nodes.reread_token()
+    ray_private.reread_token()
     ray.init(started["address"], log_to_driver=False)  # the printed address works without raylite's help
     shop = create()
     check_node(started["dashboard"])

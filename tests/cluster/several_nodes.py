@@ -17,7 +17,7 @@ import pytest
 from ray.cluster_utils import Cluster as RayNodes
 
 import raylite
-from raylite.actors.cluster import nodes, ray_actors, ray_node
+from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private
 from raylite.actors.cluster.nodes import REGION_LABEL
 from raylite.router.cli.cluster import descendants
 
@@ -36,7 +36,7 @@ class SeveralNodes:
         self._environment.setenv("RAY_AUTH_MODE", "token")
         self._environment.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
         self._environment.setenv("RAY_worker_niceness", "0")
-        nodes.reread_token()
+        ray_private.reread_token()
         self._ray: Any = RayNodes()
         with ray_node.adjusted_commands():
             for name in order:
@@ -94,5 +94,5 @@ class SeveralNodes:
         raylite.shutdown()
         self._ray.shutdown()
         self._environment.undo()
-        nodes.reread_token()
+        ray_private.reread_token()
         assert "RAY_ADDRESS" not in os.environ

@@ -10,7 +10,7 @@ from raylite.actors.cluster import nodes
 from raylite.policies.system import RegistryPlan
 
 plan = msgspec.msgpack.encode(dict.fromkeys(RegistryPlan.__struct_fields__))
-nodes.kv._internal_kv_get = lambda key, namespace: plan if key == nodes._PLAN else None
+nodes.ray_private.kv_get = lambda key: plan if key == nodes._PLAN else None
 nodes.compatibility.check_cluster = lambda version: None
 sys.setswitchinterval(1e-6)
 
