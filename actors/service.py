@@ -27,6 +27,7 @@ from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
 from raylite.actors.stream.server import Distance, Server, connect
 from raylite.actors.stream.trunk_pool import TrunkPool
+from raylite.actors.watch_budget import WatchBudget
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, is_copy
@@ -136,6 +137,7 @@ class Service:
         served: Builds query responses and keeps their statistics.
         hosting: The host's resources if this service is a guest, otherwise None.
         is_fenced: Whether `fence` was called.
+        watch_budget: The load of the live queries in this actor's process.
     """
 
     def __init__(
@@ -151,6 +153,7 @@ class Service:
         self.name, self.region, self.settings, self.around = name, region, settings, around
         self.hosting, self.is_fenced = hosting, False
         self.served = Responder(name, region, primary=primary)
+        self.watch_budget: WatchBudget = hosting.host.watch_budget if hosting else WatchBudget()
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
         around.keep_log(self.place("logs"), name)

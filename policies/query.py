@@ -69,6 +69,22 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     raw_text: bool = False
 
 
+class Watch(msgspec.Struct, frozen=True, array_like=True):
+    """Makes a read a long poll, which waits for its result to change. Without statements it waits for any commit.
+
+    Attributes:
+        after: `Answer.seen` of the previous poll. The read runs once the copy is past it, or at once if it is "".
+        digest: The digest of the results that the client has, or empty.
+        wait_seconds: The time after which the copy responds without results.
+        run_seconds: The time limit of each run of the read.
+    """
+
+    after: str
+    digest: bytes
+    wait_seconds: float
+    run_seconds: float
+
+
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """One request of a session.
 
@@ -89,6 +105,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         only_reads: The client is not permitted to write.
         recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
         expect_read: Run on a read-only connection. If the query would write, the response is `NEEDS_WRITER`.
+        watch: Set if the query is a long poll.
     """
 
     database: str
@@ -109,6 +126,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     only_reads: bool = False
     recalls: tuple[int, int] | None = None
     expect_read: bool = False
+    watch: Watch | None = None
 
 
 class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -144,6 +162,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
         bookmark: The newest log entry that the query may have seen.
         wrote: At least one statement was not read-only.
         cursor: The id of the cursor at `served_by` that holds the later rows, or "" if the results are complete.
+        seen: For a long poll, an entry that the query has certainly seen. If nothing changed, there are no results.
     """
 
     results: list[Rows]
@@ -153,6 +172,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     primary: bool
     wrote: bool
     cursor: str = ""
+    seen: str = ""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):

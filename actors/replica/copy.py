@@ -337,12 +337,13 @@ class Applier:
 class Shown:
     """What readers of a replica are certain to see, and waiting until they see enough.
 
-    `place` is the newest such entry. lag_ms: its age when it was shown, if known.
+    `place` is the newest such entry. lag_ms: its age when it was shown, if known. on_show: called after each entry.
     """
 
     def __init__(self, place: Bookmark) -> None:
         self.place = place
         self.lag_ms: float | None = None
+        self.on_show: Callable[[], None] | None = None
         self._measured_at = 0.0
         self._progress: asyncio.Future[None] | None = None
 
@@ -359,6 +360,8 @@ class Shown:
         if self._progress is not None:
             self._progress.set_result(None)
             self._progress = None
+        if self.on_show is not None:
+            self.on_show()
         if publish.confirmed_us:
             self.lag_ms = max(0, wall_us() - publish.confirmed_us) / 1000
             self._measured_at = boottime()

@@ -16,6 +16,7 @@ from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import Past
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
+from raylite.actors.core.history import History
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime, wall
 from raylite.actors.replica.copy import ReplicaCopy, Shown
@@ -34,6 +35,7 @@ from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.actors.transfers import Exports, Taken
+from raylite.actors.watchers import Watchers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.cursor import CursorRequest
@@ -46,7 +48,7 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.read_counts import ReadCounts
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
@@ -71,6 +73,7 @@ class Replica(Service):
         self._exports: Exports | None = None
         self._cursors: Cursors | None = None
         self._past: ReplicaPast | None = None
+        self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._decided, self._shutdown = asyncio.Event(), Shutdown()
         self.hold(self._start())
@@ -119,12 +122,26 @@ class Replica(Service):
         self._check_running()
         self.idleness.end()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
+            if payload.watch is not None:
+                return self._watch(payload, payload.watch)
             return self._read(payload) or self._query(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
             return self._cursors.handle(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
             return self._exports.answer(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
+
+    def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+        if self.watchers is None:
+            self.watchers = Watchers(self, self._progress, primary=False)
+            self._shown.on_show = self.watchers.committed
+        return self.watchers.submit(query, watch)
+
+    def _progress(self) -> tuple[Bookmark, History]:
+        """See `watchers.Progress`."""
+        if self._following is None or not self._copy.serves:
+            raise Unreachable(self.name, "the replica has not caught up with the primary yet")
+        return self._shown.place, self._following.log.history
 
     def _check_running(self) -> None:
         if self.is_fenced:
@@ -262,6 +279,8 @@ class Replica(Service):
         self._copy.stop_reads()
         if self._cursors is not None:
             self._cursors.stop()
+        if self.watchers is not None:
+            self.watchers.stop()
         self._decided.set()
         if self._following is not None:
             self._following.close()

@@ -100,10 +100,12 @@ class ReadRequest(Request):
     def cancel(self) -> None:
         """See `Request.cancel`. A cancelled read never moves to the write path."""
         self._is_cancelled = True
-        if self._successor is None:
-            super().cancel()
-        else:
+        if self._successor is not None:
             self._successor.cancel()
+        elif (
+            self._query.watch is None or not self._query.watch.after
+        ):  # a waiting poll has nothing to interrupt
+            super().cancel()
 
     async def abandon(self) -> None:
         """See `Request.abandon`."""

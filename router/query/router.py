@@ -61,7 +61,7 @@ class Router:
         """Start a query as `ask` does, and return the request without waiting for it."""
         request: Request
         needs_writer = query.transaction or query.key
-        if not needs_writer and (query.at or query.only_reads or looks_like_read(query)):
+        if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
             request = ReadRequest(query, self._destination, permit)
         elif permit is None or permit.use():
             request = WriteRequest(query, self._destination)

@@ -1,0 +1,19 @@
+"""The digest by which a client and a copy compare the results of a live query."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from raylite.policies.query import Rows
+
+DIGEST_BYTES: Final = 16
+
+
+def digest_of(results: Sequence[Rows]) -> bytes:
+    """Return a digest of the column names and rows. It tells 1 from 1.0, and ignores the metadata."""
+    encoded = msgspec.msgpack.encode([(one.columns, one.rows) for one in results])
+    return blake2b(encoded, digest_size=DIGEST_BYTES).digest()

@@ -1,0 +1,88 @@
+"""Long polls: a client waits at a primary or replica for a commit, or for a change in the result of a query.
+
+A poll is a read, so it has the routing and the retries of a read. It takes no session lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+from typing import Final
+
+from msgspec.structs import replace
+
+from raylite.actors import machine
+from raylite.actors.machine import boottime
+from raylite.actors.stream.codec import from_failure
+from raylite.policies import limits
+from raylite.policies.errors import NoQuorum, Overloaded, Unreachable
+from raylite.policies.query import Answer, Mode, Query, Watch
+from raylite.router.query.request import RETRY
+from raylite.router.query.router import Router
+
+_PASSING: Final = (NoQuorum, Overloaded, Unreachable)
+
+
+async def poll(router: Router, query: Query) -> tuple[Answer, int]:
+    """Send one long poll, and return its response and the number of attempts.
+
+    Raises:
+        Unavailable: No copy could serve the poll within `query.seconds`.
+        Error: The query failed, or the database was deleted.
+    """
+    deadline, attempts = boottime() + query.seconds, 0
+    for failures in count():
+        try:
+            reply = await router.ask(query)
+            attempts += reply.attempts
+            if isinstance(reply.answer, Answer):
+                return reply.answer, attempts
+            raise from_failure(reply.answer)
+        except _PASSING:  # a read gives up early on overload or a lost quorum, but a watcher has time
+            pause = RETRY.delay(failures, machine.here.random())
+            if (left := deadline - boottime() - pause) < limits.RETRY_SECONDS:
+                raise
+        await asyncio.sleep(pause)
+        query = replace(query, seconds=left)
+    raise AssertionError("unreachable: the deadline ends the loop")
+
+
+async def wait_for_commit(
+    router: Router,
+    database_id: str,
+    after: str,
+    seconds: float,
+    *,
+    primary: bool = False,
+    retry_seconds: float | None = None,
+) -> str:
+    """Wait until a copy shows a commit after a bookmark.
+
+    A read that carries the returned bookmark sees that commit. Pass the same bookmark to the next call. Do not pass
+    the bookmark of the read's response, which can be newer than the state that the read saw.
+
+    Args:
+        router: The database's router.
+        database_id: The database's id.
+        after: A bookmark, or "" to get the copy's current position at once.
+        seconds: The longest wait, which may be infinite.
+        primary: Wait at the primary instead of the nearest copy.
+        retry_seconds: How long to retry while no copy responds. The default is the `query_seconds` setting.
+
+    Returns:
+        The copy's position, or `after` if the copy showed no later commit within `seconds`.
+
+    Raises:
+        Unavailable: No copy responded for `retry_seconds`.
+        DatabaseNotFound: The database was deleted.
+        BookmarkError: The bookmark is not in the database's history.
+    """
+    until, retry = boottime() + seconds, retry_seconds or router.config.query_seconds
+    while True:
+        wait = max(0.0, min(until - boottime(), limits.WATCH_POLL_SECONDS))
+        query = Query(
+            database_id, Mode.RUN, (), "", wait + retry, primary, watch=Watch(after, b"", wait, retry)
+        )
+        answer, _ = await poll(router, query)
+        if answer.seen > after or boottime() >= until:
+            return answer.seen
