@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from raylite.policies import limits
@@ -14,23 +16,86 @@ from raylite.policies.versions import DATA_FORMAT
 
 RECORD_VERSION = DATA_FORMAT
 _DAY = 24 * 3600.0
+NO_REGION = "local"
+"""The region of nodes without a region label."""
+STORAGE_LABEL = "raylite.io/storage"
+"""The Ray node label that chooses (`true`) or excludes (`false`) a storage node."""
+
+
+class Suitability(enum.IntEnum):
+    """How well a node suits raylite. A lower value is better."""
+
+    GOOD = 0
+    GPU = 1
+    SPOT = 2
+    EXCLUDED = 3
+    DRAINING = 4
 
 
 class Node(msgspec.Struct, frozen=True):
-    """A machine of the cluster, under the id that it has while it lives. zone: within its region, "" if unknown."""
+    """A live Ray node.
+
+    Attributes:
+        id: Ray's id, which changes when the node restarts.
+        region: The region label, or `NO_REGION`.
+        zone: The zone within the region, or "".
+        address: The node's IP address.
+        storage: The value of `STORAGE_LABEL`, or None without that label.
+        head: Whether the node is Ray's head.
+        spot: Whether the node is a spot instance.
+        gpu: Whether the node has a GPU or another accelerator.
+        autoscaled: Whether the node is a worker that Ray's autoscaler manages.
+        draining: Whether Ray has announced the node's end, or `raylite drain` has named the node.
+    """
 
     id: str
     region: str
     zone: str = ""
+    address: str = ""
+    storage: bool | None = None
+    head: bool = False
+    spot: bool = False
+    gpu: bool = False
+    autoscaled: bool = False
+    draining: bool = False
+
+    @property
+    def suitability(self) -> Suitability:
+        """The label overrides the kind of machine. The head's GPU does not count, because the head runs anyway."""
+        if self.draining:
+            return Suitability.DRAINING
+        if self.storage is not None:
+            return Suitability.GOOD if self.storage else Suitability.EXCLUDED
+        if self.spot:
+            return Suitability.SPOT
+        return Suitability.GPU if self.gpu and not self.head else Suitability.GOOD
 
 
 class Site(msgspec.Struct, frozen=True):
-    """Where a follower actor runs. zone: within its region, "" if the node has no such label."""
+    """Where a follower actor runs.
+
+    Attributes:
+        zone: The zone within the region, or "".
+        suitability: The node's current suitability. Only `Surveyor.present` sets it.
+    """
 
     follower: str
     node: str
     region: str
     zone: str = ""
+    suitability: Suitability = Suitability.GOOD
+
+
+class NodeGoal(msgspec.Struct, frozen=True):
+    """What a running system remembers about its choice of nodes, so that a lost node does not change the choice.
+
+    Attributes:
+        count: The number of storage nodes to keep.
+        labelled: Whether a node has had `STORAGE_LABEL` set to `true`. Only such nodes are taken then.
+    """
+
+    count: int = 0
+    labelled: bool = False
 
 
 class SystemRecord(msgspec.Struct, frozen=True):
@@ -103,6 +168,7 @@ class RegistryPlan(msgspec.Struct, frozen=True):
     members: Members
     sites: tuple[Site, ...]
     settings: Settings
+    goal: NodeGoal = NodeGoal()
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,21 +20,25 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, ray_node, ray_private
+from raylite.actors.cluster import compatibility, drain_requests, ray_node, ray_private
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.system import NAMESPACE, Node, RegistryPlan, SystemRecord
+from raylite.policies.system import NAMESPACE, NO_REGION, STORAGE_LABEL, Node, RegistryPlan, SystemRecord
 from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 REGION_LABEL = "ray.io/availability-region"
 ZONE_LABEL = "ray.io/availability-zone"
 NODE_LABEL = "ray.io/node-id"
-NO_REGION = "local"
-"""The region of nodes without a label."""
+MARKET_LABEL = "ray.io/market-type"
+GROUP_LABEL = "ray.io/node-group"
+"""The node type, which the autoscaler and KubeRay give to the nodes that they start."""
+ACCELERATOR_LABEL = "ray.io/accelerator-type"
+_HEAD_RESOURCE = "node:__internal_head__"
+_ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
 """Built at import, because msgspec can crash if two threads decode a type for the first time at once."""
 _PLAN = b"registry-plan"
@@ -46,14 +50,29 @@ T = TypeVar("T")
 
 
 def live_nodes() -> list[Node]:
-    """The nodes that Ray takes for alive."""
+    """Return the nodes that Ray regards as alive."""
     found: list[dict[str, Any]] = ray.nodes()
-    return [_node(one) for one in found if one["Alive"]]
+    draining = {*ray_private.draining_nodes(), *drain_requests.requested()}
+    return [node_from(one, draining) for one in found if one["Alive"]]
 
 
-def _node(one: dict[str, Any]) -> Node:
-    labels: dict[str, str] = one.get("Labels", {})
-    return Node(one["NodeID"], labels.get(REGION_LABEL) or NO_REGION, labels.get(ZONE_LABEL, ""))
+def node_from(record: dict[str, Any], draining: Collection[str] = ()) -> Node:
+    """Convert an item of `ray.nodes()`. A storage label with any value but `true` excludes the node."""
+    labels: dict[str, str] = record.get("Labels", {})
+    resources: dict[str, float] = record.get("Resources", {})
+    node, storage, is_head = record["NodeID"], labels.get(STORAGE_LABEL), _HEAD_RESOURCE in resources
+    return Node(
+        node,
+        labels.get(REGION_LABEL) or NO_REGION,
+        labels.get(ZONE_LABEL, ""),
+        address=record.get("NodeManagerAddress", ""),
+        storage=None if storage is None else storage.lower() == "true",
+        head=is_head,
+        spot=labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"),
+        gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATORS),
+        autoscaled=GROUP_LABEL in labels and not is_head,
+        draining=node in draining,
+    )
 
 
 def own_node() -> str:
@@ -213,10 +232,11 @@ class _Turn:
 def only_one(name: str, seconds: float) -> Generator[None]:
     """While this lasts no other process of the cluster has the turn of this name; `Unreachable` if it does not come."""
     deadline = time.monotonic() + seconds
+    beside_caller = NodeAffinitySchedulingStrategy(own_node(), soft=True)
     while True:
         try:
             named = ray.remote(num_cpus=0)(_Turn).options(
-                name=name, namespace=NAMESPACE, lifetime="non_detached"
+                name=name, namespace=NAMESPACE, lifetime="non_detached", scheduling_strategy=beside_caller
             )
             turn = named.remote()
             break

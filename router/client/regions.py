@@ -7,7 +7,7 @@ import warnings
 from raylite.actors.cluster import nodes
 from raylite.actors.cluster.ray_actors import asked
 from raylite.policies.errors import InvalidName
-from raylite.policies.system import Settings
+from raylite.policies.system import NO_REGION, Settings
 
 
 def node_region(default: str) -> str:
@@ -17,7 +17,7 @@ def node_region(default: str) -> str:
 
 def default_region(settings: Settings) -> str:
     """Return the region of a client whose node has no region label: the first simulated region, if there is one."""
-    return next(iter(settings.virtual), nodes.NO_REGION)
+    return next(iter(settings.virtual), NO_REGION)
 
 
 async def check_region(settings: Settings, region: str) -> None:

@@ -1,0 +1,187 @@
+"""Decides which Ray nodes raylite takes, and which of them run its actors (docs/operations/nodes.md).
+
+raylite *holds* the nodes that run a follower. Any actor keeps Ray's autoscaler from removing its node, so all other
+actors run on held nodes too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.policies.quorum import majority
+from raylite.policies.system import NO_REGION, Node, NodeGoal, Suitability
+
+_STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
+"""Nodes that raylite may take beyond its need, to replace followers that fail on live nodes."""
+
+
+class Growth(msgspec.Struct, frozen=True):
+    """A reason to take more nodes than `NodeGoal` asks for.
+
+    Attributes:
+        full: The operator has asked for all the nodes that fault tolerance and the regions can use.
+        count: The number of nodes to hold, because a follower needs a replacement.
+        regions: Regions that a database has named.
+    """
+
+    full: bool = False
+    count: int = 0
+    regions: tuple[str, ...] = ()
+
+
+NO_GROWTH: Final = Growth()
+FULL_GROWTH: Final = Growth(full=True)
+NO_GOAL: Final = NodeGoal()
+
+
+class SurveyScope(msgspec.Struct, frozen=True):
+    """Which nodes a survey looks at, besides the held ones.
+
+    Attributes:
+        growth: See `Growth`.
+        new: The ids of nodes that may have brought a journal.
+        skipped: The ids of nodes that failed recently, and are neither scanned nor taken.
+    """
+
+    growth: Growth = NO_GROWTH
+    new: tuple[str, ...] = ()
+    skipped: tuple[str, ...] = ()
+
+
+HELD_NODES: Final = SurveyScope()
+
+
+def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
+    """Return those of the live nodes that raylite may take.
+
+    If any node has the storage label `true`, or `labelled` is set, these are the labelled nodes. Otherwise they are the
+    nodes of the best kind that the cluster has: ordinary, GPU or spot. Excluded and draining nodes are never usable.
+    """
+    allowed = [node for node in nodes if node.suitability < Suitability.EXCLUDED]
+    if labelled or any(node.storage for node in nodes):
+        return [node for node in allowed if node.storage]
+    return _most_suitable(allowed)
+
+
+def nodes_to_take(
+    nodes: Sequence[Node],
+    held: Collection[str],
+    goal: NodeGoal = NO_GOAL,
+    growth: Growth = NO_GROWTH,
+    unavailable: Collection[str] = (),
+) -> list[Node]:
+    """Return the nodes that get their first follower now.
+
+    raylite takes every labelled node. Without labels it takes nodes until it has `goal.count`, and one node in each
+    region. An autoscaled worker may have come for a task, so its region alone is a reason only if `growth` says so.
+
+    Args:
+        nodes: All live nodes.
+        held: The ids of the nodes that have a follower.
+        goal: See `NodeGoal`.
+        growth: See `Growth`.
+        unavailable: The ids of nodes whose disks cannot be used.
+    """
+    kept = _kept(nodes, held)
+    usable = usable_nodes(nodes, labelled=goal.labelled)
+    free = [node for node in usable if node.id not in held and node.id not in unavailable]
+    wanted = max(
+        goal.count, FOLLOWERS if growth.full else 0, min(growth.count, _enough(kept) + _STANDBY_NODES)
+    )
+    taken: list[Node] = []
+    while len(kept) + len(taken) < FOLLOWER_NODES:
+        have = [*kept, *taken]
+        covered = {node.region for node in have}
+        needed = [
+            node
+            for node in free
+            if node.storage
+            or len(have) < wanted
+            or (node.region not in covered and _opens_region(node, growth))
+        ]
+        if not needed:
+            break
+        taken.append(_best(needed, have))
+        free.remove(taken[-1])
+    return taken
+
+
+def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = NO_GOAL) -> NodeGoal:
+    """Return the goal after nodes were taken. It never shrinks, so raylite replaces a node that it has lost."""
+    kept = _kept(nodes, held)
+    count = max(goal.count, min(len(kept), _enough(kept)))
+    return NodeGoal(count, goal.labelled or any(node.storage for node in nodes))
+
+
+def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False) -> list[Node]:
+    """Return the nodes on which new primaries, replicas, hosts and control actors may start.
+
+    These are the most suitable held nodes of each region. If raylite has no such node, the result is the one node that
+    it would take next, or else the held nodes that it should leave.
+    """
+    kept = _kept(nodes, held)
+    regions = dict.fromkeys(node.region for node in kept)
+    serving = [
+        node for region in regions for node in _most_suitable([one for one in kept if one.region == region])
+    ]
+    if not serving and (usable := usable_nodes(nodes, labelled=labelled)):
+        return [_best(usable, ())]
+    return serving or _most_suitable([node for node in nodes if node.id in held])
+
+
+def node_choices(
+    serving: Sequence[Node],
+    region: str = "",
+    avoid: str = "",
+    *,
+    strictly: bool = False,
+    off_head: bool = False,
+) -> list[list[Node]]:
+    """Return groups of nodes for one actor, the best group first. Each group includes the earlier ones.
+
+    Args:
+        serving: The result of `serving_nodes`.
+        region: The preferred region, or "".
+        avoid: A node to avoid if the region has another.
+        strictly: Whether to prefer another region to the node `avoid`.
+        off_head: Whether to prefer workers. Ray cannot restart an actor that was lost together with the head.
+    """
+
+    def cost(node: Node) -> tuple[bool, bool, bool, int, bool]:
+        is_avoided, is_far = node.id == avoid, bool(region) and node.region != region
+        return is_avoided and strictly, is_far, is_avoided, node.suitability, off_head and node.head
+
+    return [[node for node in serving if cost(node) <= level] for level in sorted(set(map(cost, serving)))]
+
+
+def _kept(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
+    return [node for node in nodes if node.id in held and node.suitability < Suitability.EXCLUDED]
+
+
+def _most_suitable(nodes: Sequence[Node]) -> list[Node]:
+    best = min((node.suitability for node in nodes), default=None)
+    return [node for node in nodes if node.suitability is best]
+
+
+def _enough(nodes: Iterable[Node]) -> int:
+    return max(FOLLOWERS, len({node.region for node in nodes}))
+
+
+def _opens_region(node: Node, growth: Growth) -> bool:
+    if node.region in growth.regions:
+        return True
+    return node.region != NO_REGION and (growth.full or not node.autoscaled)
+
+
+def _best(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
+    """Spread over zones and regions. Then prefer what costs nothing: a fixed worker, and next the head."""
+    zones, regions = Counter((one.region, one.zone) for one in have), Counter(one.region for one in have)
+    return min(
+        candidates,
+        key=lambda node: (zones[node.region, node.zone], regions[node.region], node.autoscaled, node.head),
+    )
