@@ -268,5 +268,7 @@ def tls_from_environment(environment: Mapping[str, str]) -> Tls | None:
     server.verify_mode = ssl.CERT_REQUIRED
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        # Python 3.13 sets this flag, which rejects the CA of Ray's TLS guide. Ray's own connections accept that CA.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.load_cert_chain(certificate, key)
     return Tls(server, client)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -89,3 +90,38 @@ def test_tls_is_off_unless_ray_uses_it() -> None:
     assert tls_from_environment({"RAY_USE_TLS": "0"}) is None
     with pytest.raises(KeyError, match="RAY_TLS"):
         tls_from_environment({"RAY_USE_TLS": "1"})
+
+
+def test_authority_without_key_usage_is_accepted_under_strict_defaults(tmp_path, monkeypatch):
+    """Python 3.13 verifies strictly by default. Ray's guide makes its CA with a plain `openssl req -x509`."""
+    create = ssl.create_default_context
+
+    def strict(*args, **options):
+        context = create(*args, **options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
+    (tmp_path / "names").write_text("subjectAltName=IP:127.0.0.1")
+    for command in (
+        f"req -x509 {key} -days 2 -subj /CN=ca -keyout ca.key -out ca.crt",
+        f"req -new {key} -subj /CN=node -keyout node.key -out node.csr",
+        "x509 -req -in node.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 2 -extfile names -out node.crt",
+    ):
+        subprocess.run(
+            ["openssl", *command.split()], cwd=tmp_path, check=True, capture_output=True, timeout=30
+        )
+    files = {"SERVER_CERT": "node.crt", "SERVER_KEY": "node.key", "CA_CERT": "ca.crt"}
+    tls = tls_from_environment(
+        {"RAY_USE_TLS": "1"} | {f"RAY_TLS_{name}": str(tmp_path / file) for name, file in files.items()}
+    )
+
+    async def body():
+        server = await Server.start(LISTENER, echo, "127.0.0.1", tls=tls)
+        connection = await connect(DIALLER, server.endpoint, echo, tls=tls)
+        assert await connection.call(LARGE) == LARGE
+        await connection.stop()
+        await server.stop()
+
+    run_on("uvloop", body)
