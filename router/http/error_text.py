@@ -10,13 +10,23 @@ from typing import Final
 
 import apsw
 
-from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
+from raylite.policies.errors import (
+    Error,
+    NoQuorum,
+    NotAllowed,
+    NotPrimary,
+    ParameterError,
+    StatementError,
+    Unreachable,
+)
 
 NO_STATEMENT: Final = "No SQL statements detected."
 WRONG_COUNT: Final = "Wrong number of parameter bindings for SQL query."
 TOO_LONG: Final = "statement too long: SQLITE_TOOBIG"
 NO_VACUUM: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
 TOO_BIG: Final = "string or blob too big: SQLITE_TOOBIG"
+RETRYABLE: Final = "Network connection lost."
+"""D1's documentation tells Workers to retry an error that contains this text."""
 
 _COUNT: Final = "Incorrect number of bindings"
 _PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
@@ -37,6 +47,8 @@ def query_error_text(error: Error) -> str:
     """Return the text for a failed query. D1 has its own words for the statements that it does not allow."""
     if isinstance(error, NotAllowed):
         return _NO_TRANSACTION if error.what.split()[0] in _BY_HAND else "not authorized: SQLITE_AUTH"
+    if isinstance(error, NoQuorum | NotPrimary | Unreachable):  # temporary, and nothing was applied
+        return f"{RETRYABLE} {error_text(error)}"
     return error_text(error)
 
 
