@@ -22,6 +22,7 @@ from obstore.exceptions import (
 )
 from obstore.store import from_url
 
+from raylite.actors.cold import aws_profile
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.executor import DaemonExecutor
 from raylite.actors.machine import describe_cause, token_hex
@@ -210,14 +211,16 @@ def translated(address: str, error: Exception) -> Error:
 def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
     """The store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
 
-    Credentials, regions and endpoints come from the environment as the provider's own tools read it. Nothing is
+    Credentials, regions and endpoints come from the environment, and for S3 from the AWS profile. Nothing is
     asked of the store yet; raises `ParameterError` if the address or the environment is not complete. All of a
     process share one client for an address, with its connections: a new one takes 16 ms to read certificates.
     """
-    options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": _plain_http()}
+    profile = aws_profile.store_options() if address.startswith("s3://") else {}
+    allow_http = _plain_http() or profile.get("endpoint", "").startswith("http://")
+    options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
     retries: RetryConfig = {"max_retries": _RETRIES, "retry_timeout": timedelta(seconds=seconds)}
     try:
-        backend = from_url(address, client_options=options, retry_config=retries)
+        backend = from_url(address, client_options=options, retry_config=retries, **profile)
     except (BaseError, ValueError) as error:
         raise ParameterError(
             f"cold storage {address} cannot be opened: {_first_line(error, address)}",
@@ -236,7 +239,7 @@ def _first_line(error: Exception, address: str) -> str:
 
 def _plain_http() -> bool:
     """Whether the environment names an endpoint without TLS, as local S3 servers have."""
-    names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT")
+    names = (*aws_profile.ENDPOINT_VARIABLES, "AZURE_STORAGE_ENDPOINT")
     asked = ("AWS_ALLOW_HTTP", "AZURE_ALLOW_HTTP")
     return any(os.environ.get(name, "").startswith("http://") for name in names) or any(
         os.environ.get(name, "").lower() in ("1", "true") for name in asked

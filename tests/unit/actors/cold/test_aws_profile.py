@@ -1,0 +1,96 @@
+"""S3 cold storage takes credentials, the region and the endpoint from an AWS profile."""
+
+import json
+import os
+import re
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from raylite.actors.cold.object_store import open_remote
+from raylite.policies.errors import Error, ParameterError
+
+
+class Recorder(BaseHTTPRequestHandler):
+    def do_PUT(self):
+        self.rfile.read(int(self.headers["content-length"]))
+        key, region = re.search(r"Credential=(\w+)/\d+/([\w-]+)/", self.headers["authorization"]).groups()
+        self.server.signers.append((key, region, self.headers["x-amz-security-token"]))
+        self.send_response(200)
+        self.send_header("etag", '"1"')
+        self.send_header("content-length", "0")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def put(tmp_path, monkeypatch):
+    """Store an object with the given files and variables. Return the key, region and token of the request."""
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Recorder)
+    server.signers = []
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    endpoint = f"http://127.0.0.1:{server.server_port}"
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_METADATA_ENDPOINT", endpoint)
+    (tmp_path / ".aws").mkdir()
+
+    def run(config, credentials="", **variables):
+        (tmp_path / ".aws/config").write_text(f"{config}\nendpoint_url = {endpoint}\n")
+        (tmp_path / ".aws/credentials").write_text(credentials)
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        open_remote.__wrapped__("s3://bucket/prefix", 20).put("object", b"1")
+        return server.signers.pop()
+
+    yield run
+    server.shutdown()
+    server.server_close()
+
+
+def keys(profile, key):
+    return f"[{profile}]\naws_access_key_id = {key}\naws_secret_access_key = dummy\n"
+
+
+def test_default_profile(put):
+    assert put("[default]\nregion = eu-central-1", keys("default", "A")) == ("A", "eu-central-1", None)
+
+
+def test_named_profile(put):
+    credentials = keys("default", "A") + keys("work", "B")
+    assert put("[profile work]\nregion = eu-west-3", credentials, AWS_PROFILE="work") == (
+        "B",
+        "eu-west-3",
+        None,
+    )
+
+
+def test_temporary_credentials_from_a_process(put, tmp_path):
+    issued = {"Version": 1, "AccessKeyId": "C", "SecretAccessKey": "dummy", "SessionToken": "t"}
+    (tmp_path / "issued.json").write_text(json.dumps(issued))
+    config = f"[default]\nregion = eu-west-3\ncredential_process = cat {tmp_path}/issued.json"
+    assert put(config) == ("C", "eu-west-3", "t")
+
+
+def test_variables_take_precedence(put):
+    variables = {"AWS_ACCESS_KEY_ID": "D", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_REGION": "us-west-2"}
+    assert put("[default]\nregion = eu-west-3", keys("default", "A"), **variables) == ("D", "us-west-2", None)
+
+
+def test_unknown_profile_is_refused(put):
+    with pytest.raises(ParameterError, match=r"AWS profile cannot be read.*missing"):
+        put("[default]", AWS_PROFILE="missing")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [("", "profile default has no credentials"), ("credential_process = false", "credentials")],
+)
+def test_profile_without_credentials_is_a_raylite_error(put, line, message):
+    with pytest.raises(Error, match=message):
+        put(f"[default]\nregion = eu-west-3\n{line}")
