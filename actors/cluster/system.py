@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 import socket
+import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from raylite.actors.cluster import (
     ray_private,
     recovery,
     survey,
+    uv_run,
 )
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cold import marker
@@ -60,7 +63,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """`cluster.json`: how to join the cluster that owns a data directory. pids: processes that `up` started.
 
     dashboard: where Ray's is, which asks for the token. starting: there is no system in it yet; if nobody owns the
-    directory, there never will be.
+    directory, there never will be. python_prefix: the `sys.prefix` of the node's Python, if raylite started the node.
     """
 
     address: str
@@ -69,6 +72,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     temp_dir: str = ""
     starting: bool = False
     dashboard: str = ""
+    python_prefix: str = ""
 
     @property
     def lives(self) -> bool:
@@ -159,7 +163,7 @@ def start_ray(address: str) -> None:
         os.environ.setdefault(name, value)
     if address == "local":
         ip = ray_node.node_ip()
-        with ray_node.listening_on(ip), ray_node.adjusted_commands():
+        with ray_node.listening_on(ip), ray_node.adjusted_commands(), uv_run.unneeded():
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
     elif ray_node.is_published_loopback(address) or _is_loopback_only(address):
         with ray_node.listening_on(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
@@ -176,7 +180,8 @@ def _is_loopback_only(address: str) -> bool:
 
 def _connect(address: str, options: dict[str, Any]) -> None:
     try:
-        nodes.connect(address, options)
+        with uv_run.connecting():
+            nodes.connect(address, options)
     except Exception as error:  # Ray raises Exception itself when a node does not start in time
         versions = re.findall(r"Ray: (\S+)\s+Python: (\S+)", str(error))
         if len(versions) == 2:  # Ray reports a mismatch as a plain RuntimeError
@@ -214,7 +219,8 @@ def join(cluster: ClusterFile) -> None:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
         ray_private.reread_token()
-    start_ray(cluster.address)
+    with uv_run.unneeded() if cluster.python_prefix == sys.prefix else nullcontext():
+        start_ray(cluster.address)
 
 
 def leave() -> None:

@@ -351,7 +351,9 @@ def start_head(data_dir: Path) -> ClusterFile:
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
     address, dashboard = ray_node.joinable(f"{host}:{ports[0]}"), f"http://{ray_node.LOOPBACK}:{ports[1]}"
-    cluster = ClusterFile(address, token, (process.pid,), temp_dir, dashboard=dashboard)
+    cluster = ClusterFile(
+        address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
+    )
     with ExitStack() as undo:
         undo.callback(stop_head, cluster)
         _wait_until_up(process, host, ports[0], data_dir / "ray.log")

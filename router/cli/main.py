@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
 from raylite.router.cli import output
 from raylite.router.cli.commands.common import FAILED, REFUSED
@@ -50,7 +51,8 @@ class RootGroup(Group):
     def invoke(self, ctx: click.Context) -> object:
         """Runs a command."""
         try:
-            return super().invoke(ctx)
+            with uv_run.unneeded():
+                return super().invoke(ctx)
         except Error as error:
             output.problem(error)
             sys.exit(REFUSED if isinstance(error, Invalid) else FAILED)

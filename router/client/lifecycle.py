@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import shutil
+import sys
 import time
 import warnings
 from collections.abc import Callable, Mapping
@@ -328,7 +329,9 @@ def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
 
 def _start_node() -> None:
     system.start_ray("local")
-    process.node = system.ClusterFile(nodes.address(), ray_private.cluster_token(), ())
+    process.node = system.ClusterFile(
+        nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
+    )
 
 
 def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:
