@@ -158,6 +158,18 @@ MANY_CHUNK_BYTES = 16 << 20
 MANY_CHUNK_SECONDS = 0.25
 """Time after which `executemany` sends the parameters that a slow iterator has produced."""
 
+# Live queries
+WATCHERS = 4096
+"""Maximum number of live queries and change feed consumers that wait at one primary or replica."""
+HOST_WATCHERS = 32_768
+"""Maximum number of live queries and change feed consumers that wait at all databases of one host."""
+WATCH_POLL_SECONDS = 3.0
+"""Longest wait of one long poll. It is below MISSED_SECONDS, so a waiting copy is not taken for a hung one."""
+WATCH_CPU_SHARE = 0.25
+"""Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
+WATCH_CONNECTIONS = 2
+"""Number of live queries that a primary or replica reruns at a time. Those of read-only tokens run one at a time."""
+
 # Import and export
 TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""
@@ -224,6 +236,10 @@ HTTP_POLL_SECONDS = 60.0
 """Time without a poll after which the gateway aborts an unfinished export."""
 HTTP_FILE_SECONDS = 3600.0
 """Time that an upload may take, and that the gateway keeps an unused import or export file."""
+HTTP_STREAMS = 1024
+"""Maximum number of open event streams at one gateway. One token may use half. More get status 429."""
+HTTP_HEARTBEAT_SECONDS = 15.0
+"""Time without an event after which the gateway sends a comment, so that proxies keep the stream open."""
 D1_SQL_BYTES = 100_000
 """Maximum length of one statement sent over HTTP, as in D1."""
 D1_RESULT_BYTES = 32 << 20
