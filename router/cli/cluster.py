@@ -20,7 +20,7 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import data_format, final_upload, nodes, processes, ray_node, system
+from raylite.actors.cluster import cold_check, data_format, final_upload, nodes, processes, ray_node, system
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
@@ -30,6 +30,8 @@ from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, Recovery
 from raylite.policies.regions import DEFAULT, Regions, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.router.cli import output
+from raylite.router.cli.escaping import escape
 from raylite.router.cli.progress import steps
 from raylite.router.client.moments import as_text
 
@@ -116,17 +118,18 @@ def up(
     data_format.check(path, system.absolute(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
-        _check_running(recorded, options)
+        _report_cold_access(_check_running(recorded, options), cold)
         return _facts(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         checked_config(overrides, DataDirectory(path).read_config())
 
-    def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> bool:
+    def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> tuple[bool, list[str]]:
         settings = system.running_settings()  # None if that cluster was restarted
+        is_new = settings is None
         if settings is not None:
             options.check(settings)
         else:
-            system.start_system(
+            settings = system.start_system(
                 directory,
                 virtual,
                 places,
@@ -136,26 +139,46 @@ def up(
                 retention_seconds=kept,
                 overrides=overrides,
             )
-        return settings is None
+        # A head node that this command started shares its environment, so only other clusters need the check.
+        return is_new, cold_check.problems(settings) if "RAY_ADDRESS" in os.environ else []
 
-    _, is_new = _started(path, regions, "Starting raylite", start)
+    _, (is_new, problems) = _started(path, regions, "Starting raylite", start)
+    _report_cold_access(problems, cold)
     return _facts(path, system.read_cluster_file(path), started=is_new)
 
 
-def _check_running(cluster: ClusterFile, options: _StartOptions) -> None:
-    """Raise `UnsupportedVersion` if a running cluster has another version, `NotAllowed` if it has other settings."""
+def _report_cold_access(problems: list[str], given: str) -> None:
+    """Fail if nodes cannot use the cold storage that `--cold` named. Without the option, only print a warning."""
+    if not problems:
+        return
+    text = (
+        f"raylite is running, but some nodes cannot use cold storage ({'; '.join(problems)}). Their primaries upload "
+        "nothing. Give every storage node access to the location of --cold, then repeat the command to check again."
+    )
+    if given:
+        raise Error(text)
+    output.note(escape(f"Warning: {text}"))
+
+
+def _check_running(cluster: ClusterFile, options: _StartOptions) -> list[str]:
+    """Check a running cluster, and describe the nodes that cannot use the cold storage that `--cold` named.
+
+    Raises `UnsupportedVersion` if the cluster has another version, and `NotAllowed` if it has other settings.
+    """
     try:
         system.join(cluster)
         settings = system.running_settings()
+        if settings is not None:
+            options.check(settings)
+            return cold_check.problems(settings) if options.cold else []
     finally:
         system.leave()
-    if settings is not None:
-        options.check(settings)
-    elif options.overrides:
+    if options.overrides:
         raise NotAllowed(
             "changing settings while the Ray cluster is running",
             "Run `raylite down`, then repeat the command.",
         )
+    return []
 
 
 def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:

@@ -105,6 +105,9 @@ def up(
     The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
     Ray's dashboard URL and authentication token.
 
+    On an existing Ray cluster, the command checks cold storage from every storage node. If a node cannot use the
+    location given with --cold, the exit status is 1 and raylite keeps running.
+
     If raylite is already running, the command does not change raylite's settings, and fails if an option asks for a
     different value. --http still starts the HTTP API.
     """

@@ -1,0 +1,31 @@
+"""Checks that every storage node can use cold storage, with that node's own credentials and mounts."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raylite.actors.cluster import nodes, survey
+from raylite.actors.cold import marker
+from raylite.actors.cold.folder import open_store
+from raylite.policies import limits
+from raylite.policies.system import Settings
+
+
+def problems(settings: Settings) -> list[str]:
+    """Describe each node with a follower that cannot read, write, list and delete in cold storage. Blocks."""
+    plan = nodes.recall() if settings.cold else None
+    if plan is None:
+        return []
+    node_ids = {site.node for site in plan.sites}
+    asked, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
+    passed = nodes.on_nodes(asked, partial(probe, settings.cold, settings.system_id), failed)
+    silent = f"the check did not finish within {limits.NODE_SECONDS:g} s"
+    return survey.in_words({node.id: failed.get(node.id, silent) for node in asked if node.id not in passed})
+
+
+def probe(address: str, system_id: str) -> bool:
+    """Use cold storage in every way that a primary does. Raise the store's error if that fails."""
+    store = open_store(address, limits.NODE_SECONDS / 3)
+    marker.check(store, system_id)
+    store.now()  # writes, lists and deletes an object
+    return True
