@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.idle_timer import IdleTimer
@@ -40,6 +41,7 @@ from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.watchers import Watchers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.cursor import CursorRequest
@@ -49,7 +51,7 @@ from raylite.policies.errors import (
     NotPrimary,
     Unreachable,
 )
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
@@ -76,6 +78,7 @@ class Primary(ControlMethods):
         self._transfers: PrimaryTransfers | None = None
         self._cursors: Cursors | None = None
         self._duties: Duties | None = None
+        self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
         self._restart, self._shutdown = RestartTimer(self), Shutdown()
@@ -103,6 +106,8 @@ class Primary(ControlMethods):
         """Queries, and replicas that ask for the stream; raises `NotPrimary` for another database of this name."""
         match payload:
             case Query():
+                if payload.watch is not None:
+                    return self._watch(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
                     if self.hosting is None:
@@ -128,6 +133,21 @@ class Primary(ControlMethods):
                 return self._transfers.answer(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._epoch())
+
+    def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+        if query.database != self.config.database_id:
+            raise NotPrimary(self.config.database, self._epoch())
+        self.idleness.end()
+        if self.watchers is None:
+            self.watchers = Watchers(self, self._progress, primary=True)
+        return self.watchers.submit(query, watch)
+
+    def _progress(self) -> tuple[Bookmark, History]:
+        """See `watchers.Progress`."""
+        position, history = self.position, self.relay.core.history if self.relay else None
+        if not self._accepts_queries or position is None or history is None:
+            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
+        return position, history
 
     def _submit_on_demand(
         self, dispatcher: Dispatcher, query: Query, caller: Connection | None
@@ -379,6 +399,8 @@ class Primary(ControlMethods):
             self._dispatcher.confirmed()
         if self.archiving is not None:
             self.archiving.confirmed()
+        if self.watchers is not None:
+            self.watchers.committed()
 
     def fenced(self, epoch: int) -> None:
         """Another primary reigns: this process goes, and does not come back by itself."""
@@ -412,6 +434,8 @@ class Primary(ControlMethods):
             self._dispatcher.stop()
         if self._cursors is not None:
             self._cursors.stop()
+        if self.watchers is not None:
+            self.watchers.stop()
         if self.archiving is not None:
             self.archiving.fence()
         super().fence()
