@@ -1,0 +1,82 @@
+"""The wire types of `Database.call`.
+
+`Call` is the only message that carries code. Only the Python client builds it: SQL text and HTTP requests become a
+plain `Query`, whatever they contain.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+import msgspec
+
+from raylite.policies.query import Failure, Query, Rows, StatementMeta
+
+PYTHON: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+"""Pickled functions contain bytecode, which only the same minor version of Python can run."""
+FUNCTION_PROCESS_VARIABLE: Final = "RAYLITE_FUNCTION_PROCESS"
+"""An environment variable that is set in the processes that run functions."""
+CONNECTING_IN_FUNCTION: Final = (
+    "using a raylite connection inside a function that `call` runs",
+    "Use the function's `tx` argument. The function holds the database's writer, so it would wait for itself.",
+)
+"""Arguments of `NotAllowed`."""
+_LABEL: Final = "CALL "
+
+
+class Call(Query, frozen=True):
+    """A request to run a function in a transaction. It takes the path of a write, with the same idempotency key.
+
+    Its one statement is never run. It names the function in `raylite queries`, statistics and traces.
+
+    Attributes:
+        code: The pickled function.
+        digest: The digest of `code`, under which the function's process caches it.
+        arguments: The pickled tuple of arguments.
+        python: The client's `PYTHON`.
+    """
+
+    code: bytes = b""
+    digest: bytes = b""
+    arguments: bytes = b""
+    python: str = ""
+
+    @property
+    def function(self) -> str:
+        """The function's name."""
+        return self.statements[0].sql.removeprefix(_LABEL)
+
+
+def label(function: str) -> str:
+    """Return the text of a call's statement."""
+    return _LABEL + function
+
+
+class Returned(msgspec.Struct, frozen=True, array_like=True):
+    """What a function produced. An `Answer` carries it as its only row, so that a retry can resend it.
+
+    Attributes:
+        pickled: The pickled result, or the pickled exception of a failed call. Empty if there is none.
+        stdout: What the function printed.
+        stderr: What the function printed to `sys.stderr`.
+    """
+
+    pickled: bytes = b""
+    stdout: bytes = b""
+    stderr: bytes = b""
+
+    def as_rows(self, meta: StatementMeta) -> Rows:
+        """Return the result of the call's statement."""
+        return Rows(self.__struct_fields__, [(self.pickled, self.stdout, self.stderr)], meta)
+
+    @classmethod
+    def from_rows(cls, rows: Rows) -> Returned:
+        """Undo `as_rows`."""
+        return msgspec.convert(rows.rows[0], cls)
+
+
+class CallFailure(Failure, frozen=True):
+    """The error of a call whose function has run."""
+
+    returned: Returned = Returned()
