@@ -11,6 +11,8 @@ from raylite.policies.errors import NotAllowed, ParameterError
 
 _DAY_SECONDS = 86_400
 PLACEMENTS = ("auto", "dedicated", "shared")
+CHOICES = {"placement": PLACEMENTS, "functions": ("on", "off")}
+"""The values of the settings that are not numbers."""
 
 
 class Range(NamedTuple):
@@ -38,6 +40,8 @@ RANGES = {
     "hosts_per_node": Range(1, 64),
     # A full garbage collection of a larger host could outlast a lease.
     "host_capacity": Range(4, 2000),
+    # The interpreter and raylite's own modules need about 50 MiB.
+    "function_memory_bytes": Range(128 << 20, 1 << 40),
 }
 
 
@@ -76,6 +80,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum number of hosts per node and region. Hosts start when they are needed."""
     host_capacity: int = 1000
     """Maximum number of primaries and replicas in one host. A full host hibernates idle databases."""
+    functions: str = "on"
+    """Whether clients may run Python functions on a primary's node with `call`."""
+    function_memory_bytes: int = 1 << 30
+    """Maximum memory of a process that runs the functions of `call`."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
@@ -89,9 +97,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 def check_setting(name: str, value: object) -> None:
     """Raise `ParameterError` unless `name` is a setting and `value` is valid for it."""
-    if name == "placement":
-        if value not in PLACEMENTS:
-            raise ParameterError(f"{value!r} is not a placement", "Use auto, dedicated or shared.")
+    if name in CHOICES:
+        if value not in CHOICES[name]:
+            *others, last = CHOICES[name]
+            what = "a placement" if name == "placement" else f"a valid value for {name}"
+            raise ParameterError(f"{value!r} is not {what}", f"Use {', '.join(others)} or {last}.")
         return
     if name not in RANGES:
         names = ", ".join(Config.__struct_fields__)

@@ -170,6 +170,18 @@ WATCH_CPU_SHARE = 0.25
 WATCH_CONNECTIONS = 2
 """Number of live queries that a primary or replica reruns at a time. Those of read-only tokens run one at a time."""
 
+# Functions
+CALL_BYTES = 64 << 20
+"""Maximum pickled size of a function for `call`, together with its arguments."""
+CALL_OUTPUT_BYTES = 64 << 10
+"""Maximum size of the printed output of one call. Further output is discarded."""
+CALL_SHARE_SECONDS = 1.0
+"""Time for which finished calls wait for a slow call in their group commit. The slow call then restarts alone."""
+CALL_PROCESSES = 4
+"""Maximum number of processes in which a host runs functions. A dedicated primary has one."""
+CALL_IDLE_SECONDS = 60.0
+"""Time without a call after which a process that runs functions exits."""
+
 # Import and export
 TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""

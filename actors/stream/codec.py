@@ -16,11 +16,12 @@ import msgspec
 from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.core.messages import RelayMessage
 from raylite.policies import errors
+from raylite.policies.calls import Call, CallFailure
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, check_values
 from raylite.policies.transfer import OpenExport, RunImport, TransferReply, TransferRequest
 
-Payload = RelayMessage | Query | Answer | Failure | TransferRequest | TransferReply
+Payload = RelayMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
 
 REQUEST: Final = 1
 REPLY: Final = 2

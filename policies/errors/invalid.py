@@ -121,6 +121,31 @@ class Cancelled(Invalid):
         return f"{self.what} was cancelled"
 
 
+class FunctionError(Invalid):
+    """A function that was passed to `call` could not run, or did not return. Its transaction was rolled back.
+
+    If the function raises an exception, `call` raises that exception, and this error is its `__cause__`.
+
+    Attributes:
+        function: The function's name.
+        reason: What happened to the function.
+        traceback: The traceback in the function's process, or "".
+    """
+
+    outcome = _NOT_APPLIED
+
+    def __init__(self, function: str, reason: str, traceback: str = "", advice: str = "") -> None:
+        super().__init__(function, reason, traceback)
+        self.function, self.reason, self.traceback = function, reason, traceback
+        self._advise(advice)
+
+    def _describe(self) -> str:
+        return f"the function {self.function} {self.reason}"
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}\n\n{self.traceback}" if self.traceback else super().__str__()
+
+
 class BookmarkError(Invalid):
     """A bookmark is malformed, belongs to another database, or is not in this database's history.
 

@@ -19,6 +19,7 @@ from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.executor import to_daemon_thread
 from raylite.policies import limits
+from raylite.policies.calls import CONNECTING_IN_FUNCTION, FUNCTION_PROCESS_VARIABLE
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.hosting import PlacementMode
@@ -86,6 +87,7 @@ def init(
         db = raylite.connect("shop", create=True)
         ```
     """
+    check_not_in_function()
     if process.is_forked:
         raise NotAllowed(*FORKED)
     path = system.data_directory(data_dir) if data_dir else None
@@ -173,7 +175,14 @@ def join_for_handle(data_dir: str) -> None:
     _join(Path(data_dir), through_ray=nodes.is_connected())
 
 
+def check_not_in_function() -> None:
+    """Raise `NotAllowed` in a process that runs the functions of `call`."""
+    if FUNCTION_PROCESS_VARIABLE in os.environ:
+        raise NotAllowed(*CONNECTING_IN_FUNCTION)
+
+
 def _join(path: Path, *, through_ray: bool) -> None:
+    check_not_in_function()
     with process.lock, ExitStack() as undo:
         if process.is_connected:
             return

@@ -25,8 +25,8 @@ def render() -> str:
     for name in config.Config.__struct_fields__:
         docstring = fields[name].docstring
         meaning = Docstring(name, docstring and docstring.value).text
-        if name == "placement":
-            bounds = ", ".join(_format(name, one) for one in config.PLACEMENTS)
+        if name in config.CHOICES:
+            bounds = ", ".join(_format(name, one) for one in config.CHOICES[name])
         else:
             bounds = " to ".join(_format(name, one) for one in config.RANGES[name])
         rows.append((f"`{name}`", _format(name, getattr(config.DEFAULT_CONFIG, name)), bounds, meaning))
