@@ -1,1 +1,11 @@
 """What runs where: protocol cores, files, and the Ray actors around them."""
+
+import sys
+
+from raylite.policies.errors import Error
+
+# Every use of raylite imports this package before a module that Windows lacks, such as `fcntl`.
+if sys.platform == "win32":
+    raise Error(
+        "raylite does not run on Windows. Install it in WSL 2: https://learn.microsoft.com/windows/wsl/install"
+    )
