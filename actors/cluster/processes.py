@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 
 class ProcessInfo(NamedTuple):
@@ -15,25 +17,35 @@ class ProcessInfo(NamedTuple):
     session: int
 
 
+def ids() -> frozenset[int]:
+    """Return the ids of all processes."""
+    return frozenset(psutil.pids())
+
+
 def find(pid: int) -> ProcessInfo | None:
-    """Return the process with this id, or None if it has exited."""
+    """Return the process with this id. Return None if it has exited, or if this user may not inspect it."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+        process = psutil.Process(pid)
+        with process.oneshot():
+            if process.status() == psutil.STATUS_ZOMBIE:
+                return None
+            return ProcessInfo(pid, process.ppid(), os.getsid(pid))
+    except (psutil.Error, ProcessLookupError, PermissionError):
         return None
-    return None if fields[0] == b"Z" else ProcessInfo(pid, int(fields[1]), int(fields[3]))
 
 
 def running() -> Iterator[ProcessInfo]:
     """Yield every running process."""
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdecimal() and (process := find(int(folder.name))) is not None:
+    for pid in sorted(
+        ids() - {0}
+    ):  # macOS lists its kernel as 0, which is its own parent and no id for `getsid`
+        if (process := find(pid)) is not None:
             yield process
 
 
 def uses(pid: int, temp_dir: str) -> bool:
     """Return whether a process names this directory on its command line. A reused process id does not."""
     try:
-        return bool(temp_dir) and temp_dir.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+        return bool(temp_dir) and temp_dir in " ".join(psutil.Process(pid).cmdline())
+    except psutil.Error:
         return False
