@@ -3,6 +3,8 @@
 All code of actors and routers asks `here` for these, and nothing else. So the same code runs in a simulation, which
 puts a machine of its own there: its time jumps, its threads take turns, its chance is a seed's
 (`tests/simulation/system`). What runs before there is a system, or knows Ray, may use the real ones.
+
+Every call that differs between Linux and macOS also goes through `here`, which passes it to `actors/kernel`.
 """
 
 from __future__ import annotations
@@ -14,13 +16,17 @@ import random
 import resource
 import secrets
 import socket
-import struct
 import sys
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+from raylite.actors import kernel
+
+_kernel: Final = kernel.load()
+_kernel.prepare_process()
+_BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
 
 
 class Machine:
@@ -28,7 +34,7 @@ class Machine:
 
     def boottime(self) -> float:
         """Seconds on the clock that leases count on: it goes on while the machine is suspended."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+        return time.clock_gettime(_BOOT_CLOCK)
 
     def wall_us(self) -> int:
         """The wall clock, microseconds since 1970. It may be wrong, and step."""
@@ -36,7 +42,7 @@ class Machine:
 
     def boot(self) -> str:
         """The id of this boot: a restart of the machine gives another one."""
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return _kernel.boot_id()
 
     def sleep(self, seconds: float) -> None:
         """Blocks this thread."""
@@ -78,37 +84,69 @@ class Machine:
         """Gives the lock back."""
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
+    def sync_data(self, descriptor: int) -> None:
+        """Make a file's contents and size survive a power failure. Never retry after an `OSError`."""
+        _kernel.sync_data(descriptor)
+
+    def sync(self, descriptor: int) -> None:
+        """Make a file with all its metadata, or the names in a directory, survive a power failure."""
+        _kernel.sync(descriptor)
+
+    def allocate(self, descriptor: int, offset: int, size: int) -> None:
+        """Extend a file with zeros to at least `offset + size` bytes, and reserve disk blocks for the new part.
+
+        No other process may extend the file meanwhile.
+        """
+        _kernel.allocate(descriptor, offset, size)
+
+    def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
+        """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
+        return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
+
+    def memory_barrier(self) -> None:
+        """Keep earlier loads of shared memory before later loads, and earlier stores before later stores."""
+        if not _kernel.KEEPS_MEMORY_ORDER:
+            # Python has no fence. On AArch64, no access crosses a release that is followed by an acquire.
+            lock = threading.Lock()
+            lock.acquire()
+            lock.release()
+            lock.acquire()
+
     def listen_beside(self, host: str, port: int) -> socket.socket | None:
         """Where other processes of this machine reach who listens at that address with half the work of TCP.
 
         None where there is no such thing, or the name is taken.
         """
-        listener = socket.socket(socket.AF_UNIX)
-        try:
-            listener.bind(_beside(host, port))
-        except OSError:
-            listener.close()
-            return None
-        return listener
+        return _kernel.listen_locally(_beside(host, port))
 
     def dial_beside(self, host: str, port: int) -> socket.socket | None:
         """A connection to who listens there, if that is a process of this machine and user; None: dial the address."""
-        dialled = socket.socket(socket.AF_UNIX)
-        try:
-            dialled.setblocking(False)
-            dialled.connect(_beside(host, port))
-            _, user, _ = struct.unpack("3i", dialled.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            if user == os.geteuid():
-                return dialled
-        except OSError:  # nobody, or too many are waiting there
-            pass
-        dialled.close()
-        return None
+        return _kernel.connect_locally(_beside(host, port))
+
+    def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
+        """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
+        _kernel.set_tcp_timeout(connected, seconds)
 
     def descriptors(self) -> int:
         """Return how many file descriptors this process may have open."""
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+    def limit_memory(self, extra_bytes: int) -> bool:
+        """Make allocations fail once this process's address space has grown by `extra_bytes`.
+
+        Return False if the operating system has no such limit. Another process must then watch `resident_bytes`.
+        """
+        return _kernel.limit_memory(extra_bytes)
+
+    def resident_bytes(self, pid: int) -> int:
+        """Return the physical memory that a process of this user occupies, or 0 if it has exited."""
+        import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
+
+        try:
+            return int(psutil.Process(pid).memory_info().rss)
+        except psutil.Error:
+            return 0
 
     def random(self) -> float:
         """From 0 to 1."""
@@ -120,8 +158,8 @@ class Machine:
 
 
 def _beside(host: str, port: int) -> str:
-    """A name without a file, which goes with its process; as unique on a machine as the port."""
-    return f"\0raylite {host} {port}"
+    """Return a socket name that is as unique on a machine as the port."""
+    return f"raylite {host} {port}"
 
 
 here = Machine()

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from raylite.actors import machine
 from raylite.actors.follower.ownership import LOCK, OWNER, Owner
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_as_error
@@ -313,14 +314,12 @@ class DataDirectory:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
+                machine.here.sync(file.fileno())
             undo.pop_all()
         return temporary
 
     def _sync(self) -> None:
-        folder = os.open(self.path, os.O_RDONLY)
-        os.fsync(folder)
-        os.close(folder)
+        RealFiles().sync_directory(self.path)
 
 
 def _new_record() -> SystemRecord:
@@ -340,5 +339,5 @@ def _journal(path: Path, number: int) -> Journal | None:
             "the file that identifies the follower cannot be decoded",
         ) from error
     stat = path.stat()
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    boot = machine.here.boot()
     return Journal(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

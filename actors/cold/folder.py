@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from obstore.store import LocalStore
 
+from raylite.actors import machine
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translated
 from raylite.actors.cold.store import Object, Store
@@ -217,7 +218,7 @@ def _read_marker(path: str) -> bytes:
 def _sync(path: Path, flags: int) -> None:
     descriptor = os.open(path, flags | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        machine.here.sync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -181,6 +181,7 @@ class NearCopy:
                 engine = Engine.guest(str(self._folder / DATABASE), self._config)
                 self._engines.append(engine)
             execution = engine.execute(query, seconds)
+            machine.here.memory_barrier()  # a mark that was loaded before the query's snapshot might not cover it
             mark = self._place(_SEEN)
         except (BlockingIOError, Error):
             return None
@@ -232,6 +233,8 @@ class NearCopy:
         """The entry there; None if there is none, or it changes all the time."""
         for _ in range(_LOOKS):
             first = self._map[at : at + PACKED_BYTES]
+            # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
+            machine.here.memory_barrier()
             if first == self._map[at + PACKED_BYTES : at + 2 * PACKED_BYTES]:
                 return self._place_of(first) if any(first) else None
         return None

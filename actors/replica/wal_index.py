@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from raylite.actors import machine
 from raylite.actors.storage.files import Medium, full_or
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_order
 from raylite.policies.errors import Corrupt
@@ -190,9 +191,7 @@ class WalIndex:
     def _grow(self) -> None:
         offset, size = len(self._blocks) * BLOCK_BYTES, _MAP_BLOCKS * BLOCK_BYTES
         try:
-            os.posix_fallocate(
-                self._fd, offset, size
-            )  # a store to memory without a disk block behind it kills
+            machine.here.allocate(self._fd, offset, size)  # a store without a disk block raises SIGBUS
         except OSError as error:
             raise full_or(error, "a replica's WAL-index") from error
         mapped = mmap.mmap(self._fd, size, offset=offset)

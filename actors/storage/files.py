@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import threading
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Protocol
 
 from raylite.actors import machine
 from raylite.actors.machine import describe_cause
@@ -134,7 +133,7 @@ class RealFiles:
 
     def allocate(self, descriptor: int, size: int) -> None:
         """See `Files.allocate`."""
-        os.posix_fallocate(descriptor, 0, size)
+        machine.here.allocate(descriptor, 0, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
         """See `Files.truncate`."""
@@ -142,13 +141,13 @@ class RealFiles:
 
     def fdatasync(self, descriptor: int) -> None:
         """See `Files.fdatasync`."""
-        os.fdatasync(descriptor)
+        machine.here.sync_data(descriptor)
 
     def sync_directory(self, path: Path) -> None:
         """See `Files.sync_directory`."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(descriptor)
+            machine.here.sync(descriptor)
         finally:
             os.close(descriptor)
 
@@ -199,9 +198,6 @@ def _locked(descriptor: int, deadline: float) -> bool:
     return True
 
 
-_LOCK: Final = threading.Lock()
-
-
 class Medium(Protocol):
     """How a replica stores into `-wal` and `-shm`.
 
@@ -237,11 +233,8 @@ class Direct:
         target[offset : offset + len(data)] = data
 
     def barrier(self) -> None:
-        """See `Medium`. Releasing a lock and taking it again orders what came before against what follows."""
-        with _LOCK:
-            pass
-        with _LOCK:
-            pass
+        """See `Medium`."""
+        machine.here.memory_barrier()
 
 
 def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: str) -> None:

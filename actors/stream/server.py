@@ -371,15 +371,5 @@ class _Caller(asyncio.Protocol, Generic[_P]):
 
 def end_when_silent(connected: socket.socket) -> None:
     """A machine that vanished says no goodbye: without this the system waits a quarter of an hour for its answer."""
-    if connected.family is socket.AF_UNIX:
-        return  # it is this machine
-    seconds = limits.SILENT_SECONDS
-    options = {
-        "TCP_USER_TIMEOUT": seconds * 1000,
-        "TCP_KEEPIDLE": seconds // 3,
-        "TCP_KEEPINTVL": seconds // 3,
-    }
-    connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in options.items():
-        if hasattr(socket, name):  # not every system has all of them
-            connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if connected.family is not socket.AF_UNIX:
+        machine.here.set_tcp_timeout(connected, limits.SILENT_SECONDS)

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raylite.actors import threads
+from raylite.actors import machine, threads
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.spool import translated
 from raylite.actors.transfers import Stop
@@ -195,12 +195,12 @@ def publish(temporary: Path, path: Path) -> int:
     """Gives the file, which is synced first, its name, in one step; returns its size. Blocks."""
     with translated(path):
         with temporary.open("rb") as file:
-            os.fsync(file.fileno())
+            machine.here.sync(file.fileno())
             size = os.fstat(file.fileno()).st_size
         os.replace(temporary, path)
         folder = os.open(path.parent, os.O_RDONLY)
         try:
-            os.fsync(folder)
+            machine.here.sync(folder)
         finally:
             os.close(folder)
     return size

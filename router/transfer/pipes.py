@@ -24,7 +24,7 @@ STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
 SPLIT_IMPORT: Final = "Split the data into smaller SQL files, and import them one at a time."
 
-_POLL_MS: Final = 50
+_POLL_SECONDS: Final = 0.05
 _READ_BYTES: Final = 1 << 20
 _MAX_LINKS: Final = 40
 
@@ -32,10 +32,12 @@ _MAX_LINKS: Final = 40
 def descriptor_of(path: Path) -> int | None:
     """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
     for _ in range(_MAX_LINKS):
+        # The entries of /dev/fd are links on Linux, but not on macOS.
+        is_in_table = os.path.realpath(path.parent) == os.path.realpath("/dev/fd")
+        if is_in_table and path.name.isdecimal() and os.path.lexists(path):
+            return int(path.name)
         if not os.path.islink(path):
             break
-        if os.path.realpath(path.parent) == os.path.realpath("/proc/self/fd"):
-            return int(path.name)
         path = path.parent / path.readlink()
     return None
 
@@ -63,7 +65,7 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
     try:
         with translated(target), target.open("xb") as file:
             while True:
-                _wait(descriptor, select.POLLIN, stop)
+                _wait(descriptor, stop, writing=False)
                 block = os.read(descriptor, _READ_BYTES)
                 if not block:
                     break
@@ -92,7 +94,7 @@ def send(source: Path, stream: Path, stop: Stop) -> None:
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees room for PIPE_BUF bytes only.
                 while block := os.pread(file.fileno(), select.PIPE_BUF, size):
-                    _wait(descriptor, select.POLLOUT, stop)
+                    _wait(descriptor, stop, writing=True)
                     size += os.write(descriptor, block)
         finally:
             os.close(descriptor)
@@ -114,12 +116,10 @@ def _open(stream: Path, flags: int, stop: Stop) -> int:
         except OSError as error:
             if error.errno != errno.ENXIO or not stream.is_fifo():
                 raise
-        machine.here.sleep(_POLL_MS / 1000)  # The named pipe has no reader yet.
+        machine.here.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
 
 
-def _wait(descriptor: int, event: int, stop: Stop) -> None:
-    poller = select.poll()
-    poller.register(descriptor, event)
+def _wait(descriptor: int, stop: Stop, *, writing: bool) -> None:
     stop.check()
-    while not poller.poll(_POLL_MS):
+    while not machine.here.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
         stop.check()

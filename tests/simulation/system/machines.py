@@ -88,6 +88,9 @@ class Simulated(Machine):
     def dial_beside(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
+    def set_tcp_timeout(self, connected: Any, seconds: int) -> None:
+        connected.set_timeout(seconds)
+
     def random(self) -> float:
         return self._chance.random()
 

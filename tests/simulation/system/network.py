@@ -193,10 +193,9 @@ class Transport(asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self if name == "socket" else default
 
-    def setsockopt(self, _level: int, option: int, value: int) -> None:
-        """Of its socket."""
-        if option == socket.TCP_USER_TIMEOUT:
-            self._patience = value / 1000
+    def set_timeout(self, seconds: float) -> None:
+        """See `Machine.set_tcp_timeout`."""
+        self._patience = seconds
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._high = high or 64 << 10

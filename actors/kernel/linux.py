@@ -1,0 +1,91 @@
+"""The `Kernel` of Linux."""
+
+from __future__ import annotations
+
+import os
+import resource
+import select
+import socket
+import struct
+import time
+from pathlib import Path
+
+BOOT_CLOCK: int = time.CLOCK_BOOTTIME
+KEEPS_MEMORY_ORDER = os.uname().machine == "x86_64"
+
+_CREDENTIALS = struct.Struct("iII")
+"""`struct ucred`: the ids of a process, its user and its group."""
+
+
+def prepare_process() -> None:
+    """Keep the defaults."""
+
+
+def boot_id() -> str:
+    """Return the UUID that the kernel chose at boot."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def sync_data(descriptor: int) -> None:
+    """Flush a file without its timestamps."""
+    os.fdatasync(descriptor)
+
+
+def sync(descriptor: int) -> None:
+    """Flush a file or a directory."""
+    os.fsync(descriptor)
+
+
+def allocate(descriptor: int, offset: int, size: int) -> None:
+    """Reserve disk blocks for a range of a file."""
+    os.posix_fallocate(descriptor, offset, size)
+
+
+def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
+    """Wait with `poll`, which accepts any descriptor."""
+    poller = select.poll()
+    poller.register(descriptor, select.POLLOUT if writing else select.POLLIN)
+    return bool(poller.poll(seconds * 1000))
+
+
+def listen_locally(name: str) -> socket.socket | None:
+    """Bind an abstract Unix socket, which has no file and disappears with its process."""
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        listener.bind(f"\0{name}")
+    except OSError:
+        listener.close()
+        return None
+    return listener
+
+
+def connect_locally(name: str) -> socket.socket | None:
+    """Connect to an abstract Unix socket of this user. Such a socket has no permissions, so any user can bind it."""
+    connected = socket.socket(socket.AF_UNIX)
+    try:
+        connected.setblocking(False)
+        connected.connect(f"\0{name}")
+        credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        if _CREDENTIALS.unpack(credentials)[1] == os.geteuid():
+            return connected
+    except OSError:  # there is no listener, or its backlog is full
+        pass
+    connected.close()
+    return None
+
+
+def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
+    """Limit the time for which data or keepalive probes can stay unacknowledged."""
+    connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, seconds * 1000)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds // 3)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds // 3)
+
+
+def limit_memory(extra_bytes: int) -> bool:
+    """Lower the limit on the address space. A lower limit that the process already has is kept."""
+    used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    if soft == resource.RLIM_INFINITY or soft > used_bytes + extra_bytes:
+        resource.setrlimit(resource.RLIMIT_AS, (used_bytes + extra_bytes, hard))
+    return True

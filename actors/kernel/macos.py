@@ -1,0 +1,137 @@
+"""The `Kernel` of macOS. Constants that Python does not define come from <sys/fcntl.h> and <netinet/tcp.h>."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import resource
+import selectors
+import socket
+import struct
+import time
+from contextlib import suppress
+from typing import Final
+
+BOOT_CLOCK: int = time.CLOCK_MONOTONIC_RAW
+"""Unlike `time.monotonic`, and unlike the clock of this name on Linux, it counts the time asleep."""
+KEEPS_MEMORY_ORDER = False
+
+_F_PREALLOCATE: Final = 42
+_F_FULLFSYNC: Final = 51
+_F_ALLOCATEALL: Final = 4
+_F_PEOFPOSMODE: Final = 3
+_FSTORE = struct.Struct("=Iiqqq")
+"""`fstore_t`: flags, position mode, offset, length, and the bytes that were allocated."""
+_UNSUPPORTED: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
+"""File systems differ in the error with which they reject an `fcntl` command that they lack."""
+
+_TCP_KEEPALIVE: Final = 0x10
+_TCP_RXT_CONNDROPTIME: Final = 0x80
+_TCP_KEEPINTVL: Final = 0x101
+_TCP_KEEPCNT: Final = 0x102
+
+_OPEN_MAX: Final = 10_240
+"""The highest limit on open files that every version of macOS accepts."""
+_FD_SETSIZE: Final = 1024
+_ZERO_BYTES: Final = 1 << 20
+
+
+def prepare_process() -> None:
+    """Raise the limit on open files. With the default of 256, a host has no descriptors left for guests."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(
+            ValueError, OSError
+        ):  # `kern.maxfilesperproc` is lower, and hosts then hold fewer guests
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def boot_id() -> str:
+    """Return the UUID that the kernel chose at boot. The boot time would change when the clock is set."""
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(len(value))
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.sysctlbyname(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), "sysctl kern.bootsessionuuid")
+    return value.value.decode()
+
+
+def sync(descriptor: int) -> None:
+    """Flush a file or a directory, and then the drive's cache, which `fsync` leaves alone.
+
+    Only a file system without `F_FULLFSYNC` gets `fsync`. After an I/O error, a second call could succeed although
+    the data is lost.
+    """
+    while True:
+        try:
+            fcntl.fcntl(descriptor, _F_FULLFSYNC)
+        except InterruptedError:  # older versions of Python do not repeat `fcntl` after a signal
+            continue
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            os.fsync(descriptor)
+        return
+
+
+def sync_data(descriptor: int) -> None:
+    """Flush a file. There is no cheaper call that is durable."""
+    sync(descriptor)
+
+
+def allocate(descriptor: int, offset: int, size: int) -> None:
+    """Reserve disk blocks from the end of a file to the end of a range, and extend the file over them."""
+    start, end = os.fstat(descriptor).st_size, offset + size
+    if start >= end:
+        return
+    try:
+        fcntl.fcntl(
+            descriptor, _F_PREALLOCATE, _FSTORE.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, end - start, 0)
+        )
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        while start < end:
+            start += os.pwrite(descriptor, bytes(min(_ZERO_BYTES, end - start)), start)
+    else:
+        os.ftruncate(descriptor, end)
+
+
+def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
+    """Wait with `select` where possible, because `poll` rejects terminals and misses the end of a named pipe."""
+    kind = selectors.SelectSelector if descriptor < _FD_SETSIZE else selectors.DefaultSelector
+    with kind() as selector:
+        selector.register(descriptor, selectors.EVENT_WRITE if writing else selectors.EVENT_READ)
+        return bool(selector.select(seconds))
+
+
+def listen_locally(name: str) -> socket.socket | None:
+    """Return None. There are no abstract sockets, so the processes of one machine use TCP."""
+    return None
+
+
+def connect_locally(name: str) -> socket.socket | None:
+    """Return None. See `listen_locally`."""
+    return None
+
+
+def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
+    """Limit the time for which data or keepalive probes can stay unacknowledged."""
+    for level, option, value in (
+        (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+        (socket.IPPROTO_TCP, _TCP_RXT_CONNDROPTIME, seconds),
+        (socket.IPPROTO_TCP, _TCP_KEEPALIVE, seconds // 3),
+        (socket.IPPROTO_TCP, _TCP_KEEPINTVL, seconds // 3),
+        (socket.IPPROTO_TCP, _TCP_KEEPCNT, 2),
+    ):
+        with suppress(OSError):  # the peer has reset the connection, which the next read reports
+            connected.setsockopt(level, option, value)
+
+
+def limit_memory(extra_bytes: int) -> bool:
+    """Return False. A process cannot rely on `RLIMIT_AS` here."""
+    return False
