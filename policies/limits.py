@@ -182,6 +182,18 @@ CALL_PROCESSES = 4
 CALL_IDLE_SECONDS = 60.0
 """Time without a call after which a process that runs functions exits."""
 
+# Change feed
+FEED_KEEP_SECONDS = 7 * 24 * 3600.0
+"""Default age at which the change feed discards a change."""
+FEED_KEEP_BYTES = 1 << 30
+"""Default size above which the change feed discards its oldest changes."""
+FEED_TABLES = 256
+"""Maximum number of tables in one database's change feed."""
+FEED_RECORD_BYTES = 256 << 10
+FEED_TRIM_BYTES = 2 * FEED_RECORD_BYTES
+FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
+FEED_PAGE_ROWS = 1000
+
 # Import and export
 TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""

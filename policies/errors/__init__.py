@@ -10,6 +10,7 @@ from raylite.policies.errors.base import Error, decode, encode
 from raylite.policies.errors.invalid import (
     BookmarkError,
     Cancelled,
+    ChangeCursorError,
     ConstraintError,
     DatabaseExists,
     DatabaseNotFound,
@@ -49,6 +50,7 @@ from raylite.policies.errors.unavailable import (
 __all__ = [
     "BookmarkError",
     "Cancelled",
+    "ChangeCursorError",
     "ConstraintError",
     "Corrupt",
     "CursorLost",

@@ -166,6 +166,28 @@ class BookmarkError(Invalid):
         return f"bookmark {self.bookmark!r} {self.reason}"
 
 
+class ChangeCursorError(Invalid):
+    """The change feed cannot continue from a cursor.
+
+    The cursor is malformed or belongs to another database, the changes after it were trimmed, or a restore removed it
+    from the database's history.
+
+    Attributes:
+        cursor: The rejected cursor.
+        reason: Why the cursor was rejected.
+    """
+
+    advice = "Take a new snapshot with `snapshot()`, and continue from its cursor."
+
+    def __init__(self, cursor: str, reason: str, advice: str = "") -> None:
+        super().__init__(cursor, reason)
+        self.cursor, self.reason = cursor, reason
+        self._advise(advice)
+
+    def _describe(self) -> str:
+        return f"the change feed cursor {self.cursor!r} {self.reason}"
+
+
 class DatabaseNotFound(Invalid):
     """The database does not exist, or was deleted after the client connected.
 

@@ -7,6 +7,7 @@ from raylite import errors
 from raylite.errors import (
     BookmarkError,
     Cancelled,
+    ChangeCursorError,
     ConstraintError,
     Corrupt,
     CursorLost,
@@ -108,6 +109,7 @@ __all__ = [
     "AsyncTransaction",
     "BookmarkError",
     "Cancelled",
+    "ChangeCursorError",
     "Config",
     "ConstraintError",
     "Corrupt",

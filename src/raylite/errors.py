@@ -3,6 +3,7 @@
 from raylite.policies.errors import (
     BookmarkError,
     Cancelled,
+    ChangeCursorError,
     ConstraintError,
     Corrupt,
     CursorLost,
@@ -39,6 +40,7 @@ from raylite.policies.errors import (
 __all__ = [
     "BookmarkError",
     "Cancelled",
+    "ChangeCursorError",
     "ConstraintError",
     "Corrupt",
     "CursorLost",
