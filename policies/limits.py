@@ -496,6 +496,17 @@ HEALTH_SAMPLES = 32
 HEALTH_SILENCES = 3
 """A replica that was silent so many times in a row is reported to the registry."""
 
+# Draining
+DRAIN_CHECK_SECONDS = 1.0
+"""Interval at which the registry checks for Ray's drain notices, and for the progress of a drain."""
+DRAINED_CHECK_SECONDS = 10.0
+DRAIN_TRANSACTION_SECONDS = 10.0
+"""Time that open transactions and cursors have to finish before their primary leaves a draining node."""
+DRAIN_PREFETCH_SECONDS = 3600.0
+"""Time that a drain waits for a database to be downloaded to its primary's next node."""
+DRAIN_WAIT_SECONDS = 600.0
+"""Default time that `raylite drain` waits. The drain continues afterwards."""
+
 FAN_OUT_DATABASES = 16
 """The default number of databases in progress. It hides the round trips and leaves capacity for other clients."""
 FAN_OUT_MAX_DATABASES = 256
