@@ -10,6 +10,7 @@ from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
+from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import Node, PrimaryConfig, Site, replica_name
 
 
@@ -102,7 +103,7 @@ class FakeCluster:
                 self.done.append(("follower", site.follower))
                 self.ended.remove(site.follower)
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         if self.broken:
             raise Unreachable("a disk", "it cannot be read")
         self.done.append(("survey", spare))
