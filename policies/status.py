@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from raylite.policies.draining import DrainStatus
 from raylite.policies.system import database_of
 
 BLOCKED: Final = "blocked"
@@ -141,7 +142,7 @@ class Overview(msgspec.Struct, frozen=True):
     losing an acknowledged write or the quorum of any database; asleep: databases that have no actors now. What
     followers hold of those is taken from the catalogue. crowded: whether some database's followers share a node though
     others could take their places on nodes that have fewer, see `Registry.crowded`. hosted: awake databases whose
-    primaries are guests; `actors` names their hosts instead of them.
+    primaries are guests; `actors` names their hosts instead of them. drains: the nodes that raylite is leaving.
     """
 
     actors: tuple[str, ...]
@@ -149,6 +150,7 @@ class Overview(msgspec.Struct, frozen=True):
     asleep: int = 0
     crowded: bool = False
     hosted: int = 0
+    drains: tuple[DrainStatus, ...] = ()
 
 
 class CopyCheck(msgspec.Struct, frozen=True):

@@ -166,6 +166,8 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         console.print(f"Databases in hosts (not listed above): {found.hosted:,}")
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}")
+    for drain in found.drains:
+        console.print(Text(f"Node {drain.node[:8]} is {printable(drain.summary)}"))
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")

@@ -21,6 +21,7 @@ from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
+from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.rebuilt import RebuiltDatabase
@@ -44,7 +45,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
     databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
     those that differ from their defaults; hosted: see `Overview`; guests: the guests that `CliSession.activity` chose,
-    by host; starting: the replicas among `missing` whose process has not started."""
+    by host; starting: the replicas among `missing` whose process has not started; drains: see `Overview`."""
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -56,6 +57,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     hosted: int = 0
     guests: dict[str, list[ActorStatus]] = {}
     starting: tuple[str, ...] = ()
+    drains: tuple[DrainStatus, ...] = ()
 
     @property
     def databases(self) -> int:
@@ -268,6 +270,7 @@ class CliSession:
             changed,
             overview.hosted,
             starting=_starting(missing, homes),
+            drains=overview.drains,
         )
 
     async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
