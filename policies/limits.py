@@ -468,6 +468,18 @@ LAST_UPLOAD_SECONDS = 30.0
 SETTLED_SECONDS = 30.0
 """One that has given its reign up for that, and is not ended, starts anew."""
 
+# Ray's head node
+HEAD_RECONNECT_SECONDS = 86_400
+"""Time for which the Ray nodes that raylite starts, and the programs that it connects, outlive Ray's head node."""
+HEAD_SLOW_SECONDS = 0.5
+"""A process probes the head once a request has waited this long. The head is slow if the probe does too."""
+HEAD_DOWN_SECONDS = 10.0
+"""After a probe has waited this long, new requests to the head fail at once, until the head responds."""
+KEPT_RESTARTS = 100
+"""Restarts of actors that the cluster remembers for `raylite status`."""
+SHOWN_RESTART_SECONDS = 86_400.0
+"""Age after which `raylite status` no longer shows a restart."""
+
 # Supervision
 REPORTED_DATABASES = 1000
 """Databases that one report of a follower names."""

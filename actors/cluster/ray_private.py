@@ -7,7 +7,9 @@ neither `import raylite` nor `raylite.local`. `pyproject.toml` admits only the R
 from __future__ import annotations
 
 import importlib
+import json
 import os
+import re
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -50,14 +52,19 @@ def kv_put(key: bytes, value: bytes) -> None:
     _module("ray.experimental.internal_kv")._internal_kv_put(key, value, overwrite=True, namespace=_NAMESPACE)
 
 
-def kv_delete(key: bytes) -> None:
-    """Delete a key in raylite's namespace, if the key exists."""
-    _module("ray.experimental.internal_kv")._internal_kv_del(key, namespace=_NAMESPACE)
+def kv_delete(key: bytes) -> bool:
+    """Delete a key in raylite's namespace, and return whether the key existed."""
+    return bool(_module("ray.experimental.internal_kv")._internal_kv_del(key, namespace=_NAMESPACE))
 
 
 def kv_keys(prefix: bytes) -> list[bytes]:
     """Return the keys in raylite's namespace that start with `prefix`."""
     return list(_module("ray.experimental.internal_kv")._internal_kv_list(prefix, namespace=_NAMESPACE))
+
+
+def put_package(uri: str, archive: bytes) -> None:
+    """Store a ZIP file under a `gcs://` URI that a `runtime_env` can name."""
+    _module("ray.experimental.internal_kv")._internal_kv_put(uri, archive)
 
 
 # The cluster's state. Ray's public API for it needs the dashboard.
@@ -76,6 +83,69 @@ def actor_records() -> list[dict[str, Any]]:
 def is_known_alive(handle: Any) -> bool:
     """Return whether Ray last told this process that the actor is alive. Never blocks."""
     return bool(handle._get_local_state() == _module("ray.core.generated.gcs_pb2").ActorTableData.ALIVE)
+
+
+def is_known_dead(handle: Any) -> bool:
+    """Return whether Ray has told this process that the actor is dead. Ray does so only after a first call."""
+    return bool(handle._get_local_state() == _module("ray.core.generated.gcs_pb2").ActorTableData.DEAD)
+
+
+def actor_id(handle: Any) -> str:
+    """Return the hexadecimal id of a handle's actor."""
+    return str(handle._actor_id.hex())
+
+
+def actor_death(hex_id: str) -> tuple[str, str] | None:
+    """Return why an actor died, as Ray's name for the reason and Ray's message, or None if it is not dead.
+
+    If the actor's process exited, the reason is a `WorkerExitType`, such as `SYSTEM_ERROR`.
+    """
+    record = _module("ray._private.state").actors(hex_id)
+    if not record:
+        return "FORGOTTEN", ""
+    if record["State"] != "DEAD":
+        return None
+    kind = record["DeathCause"].WhichOneof("context")
+    if kind == "oom_context":
+        return "NODE_OUT_OF_MEMORY", record["DeathCause"].oom_context.error_message
+    if kind != "actor_died_error_context":
+        return str(kind), ""
+    context = record["DeathCause"].actor_died_error_context
+    exited = re.search(r"Worker exit type: (\w+)", context.error_message)
+    return exited[1] if exited else context.Reason.Name(context.reason), context.error_message
+
+
+def previous_death(hex_id: str) -> tuple[str, str] | None:
+    """As `actor_death`, for the previous process of an actor that Ray has restarted. None if there was none."""
+    accessor, messages = _accessor(), _module("ray.core.generated.gcs_pb2")
+    raylet = _module("ray._raylet")
+    record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))
+    if not record.previous_incarnations:
+        return None
+    last = record.previous_incarnations[-1]
+    if not any(one["Alive"] and one["NodeID"] == last.node_id.hex() for one in _module("ray").nodes()):
+        return "NODE_DIED", ""
+    worker = messages.WorkerTableData.FromString(
+        accessor.get_worker_info(raylet.WorkerID(last.worker_id)) or b""
+    )
+    return _module("ray.core.generated.common_pb2").WorkerExitType.Name(worker.exit_type), worker.exit_detail
+
+
+def system_config() -> dict[str, Any]:
+    """Return the settings that the head node was given with `--system-config`."""
+    return dict(json.loads(_accessor().get_system_config()))
+
+
+def gcs_storage() -> str:
+    """Return where the GCS keeps its state: `memory`, `redis` or `rocksdb`. Return "" if Ray does not say."""
+    kv = _module("ray.experimental.internal_kv")
+    return bytes(
+        kv._internal_kv_get(b"extra_usage_tag_gcs_storage", namespace=b"usage_stats") or b""
+    ).decode()
+
+
+def _accessor() -> Any:
+    return _module("ray._private.state").state._connect_and_get_accessor()
 
 
 def draining_nodes() -> dict[str, int]:
@@ -97,11 +167,15 @@ def is_ray_client() -> bool:
     return client is not None and bool(client.ray.is_connected())
 
 
+def reread_settings() -> None:
+    """Make Ray read its `RAY_*` settings from the environment again. Call this only before `ray.init`."""
+    _module("ray._raylet").Config.initialize("")
+
+
 def reread_token() -> None:
     """Make Ray read its authentication mode and token from the environment again."""
-    raylet = _module("ray._raylet")
-    raylet.Config.initialize("")
-    raylet.AuthenticationTokenLoader.instance().reset_cache()
+    reread_settings()
+    _module("ray._raylet").AuthenticationTokenLoader.instance().reset_cache()
 
 
 def cluster_token() -> str:
