@@ -18,11 +18,11 @@ from raylite.actors import machine
 from raylite.actors.core.history import History
 from raylite.actors.machine import boottime
 from raylite.actors.service import Service
-from raylite.actors.stream.codec import to_failure
+from raylite.actors.stream.codec import from_failure, to_failure
 from raylite.actors.stream.connection import Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, NotAllowed, Overloaded, Unreachable
+from raylite.policies.errors import Error, Invalid, NotAllowed, Overloaded, Unreachable
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, Watch
 from raylite.policies.watch import digest_of
 
@@ -31,6 +31,8 @@ Progress = Callable[[], tuple[Bookmark, History]]
 
 _RUN_OVERHEAD_SECONDS: Final = 0.0003
 """An estimate of the CPU time of one run outside SQLite."""
+_ISOLATED_OVERHEAD_SECONDS: Final = 0.002
+"""The same for a run in a child process, which may have to open the file."""
 _RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
 """An estimate of the CPU time of one response and of the poll that follows it."""
 _NUMBER_BYTES: Final = 6
@@ -169,18 +171,20 @@ class Watchers:
         number = int.from_bytes(machine.here.token(_NUMBER_BYTES))
         answer = await self._read(replace(group.query, bookmark=seen, number=number))
         ended, digest = boottime(), None
+        # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
+        cost_seconds = _ISOLATED_OVERHEAD_SECONDS if group.query.only_reads else _RUN_OVERHEAD_SECONDS
         if isinstance(answer, Answer):
             answer, digest = replace(answer, seen=seen), digest_of(answer.results)
-            cost_seconds = sum(one.meta.duration_ms for one in answer.results) / 1000
-        else:
-            cost_seconds = ended - began
+            cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
+        elif isinstance(from_failure(answer), Invalid):
+            cost_seconds += ended - began
         for waiter in [one for one in group.waiters if one.is_due(seen)]:
             if waiter.digest == digest:
                 waiter.after = seen
             else:
                 self._respond(group, waiter, answer)
                 cost_seconds += _RESPONSE_OVERHEAD_SECONDS
-        return cost_seconds + boottime() - ended + _RUN_OVERHEAD_SECONDS
+        return cost_seconds + boottime() - ended
 
     async def _read(self, query: Query) -> Answer | Failure:
         try:

@@ -64,9 +64,14 @@ class PrimaryAsker:
     def __init__(
         self, router: Router, database_id: str, seconds: float, at: str = "", *, anywhere: bool = False
     ) -> None:
-        self.router, self.database_id, self._seconds, self._at = router, database_id, seconds, at
+        self.router, self.database_id, self.seconds, self._at = router, database_id, seconds, at
         self.config = router.config
         self._primary = not (at and anywhere)
+
+    @property
+    def is_past(self) -> bool:
+        """Whether the queries read a past state."""
+        return bool(self._at)
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
         """See `Asker.read`."""
@@ -84,6 +89,6 @@ class PrimaryAsker:
         permit: WritePermit | None = None,
     ) -> Asked:
         """See `Asker.ask`. If the caller is cancelled, a write may still take effect."""
-        given = seconds_of(seconds, self._seconds, self.config)
+        given = seconds_of(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
         return asked_of(await self.router.ask(query, permit))

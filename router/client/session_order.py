@@ -142,6 +142,13 @@ class SessionAsker:
             raise self._foreign
         return asked
 
+    def read_query(self, statement: Statement, seconds: float) -> Query:
+        """Return a read with the session's dialect, permissions and counters, but without its bookmark."""
+        return Query(
+            self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self._dialect,
+            only_reads=self._only_reads, recalls=self.recalls,
+        )  # fmt: skip
+
     def see(self, bookmark: str) -> None:
         """See `SessionState.see`. An empty bookmark has no effect."""
         with self._seeing:

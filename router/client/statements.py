@@ -14,6 +14,7 @@ from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.conversion import type_name
 from raylite.router.client.cursors import AsyncRowStream, in_batches
+from raylite.router.client.live_queries import AsyncLiveQuery
 from raylite.router.client.parameters import (
     Bindable,
     Parameters,
@@ -93,6 +94,10 @@ class AsyncStatement:
         seconds = seconds_of(timeout, self._asker.config.query_seconds, self._asker.config)
         asked = await self.batched().ask(timeout)
         return AsyncRowStream(self._asker.router, asked, seconds, asyncio.get_running_loop())
+
+    def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
+        """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
+        return AsyncLiveQuery(self._asker, self._text, timeout, idle_timeout)
 
     def batched(self) -> AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""

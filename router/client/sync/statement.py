@@ -10,6 +10,7 @@ from raylite.actors.machine import boottime
 from raylite.policies.query import Mode, Value
 from raylite.router.client.background import background
 from raylite.router.client.cursors import RowStream
+from raylite.router.client.live_queries import LiveQuery
 from raylite.router.client.parameters import Bindable, Parameters, with_rows
 from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
 from raylite.router.client.statements import AsyncStatement
@@ -221,6 +222,40 @@ class Statement(Blocking):
         seconds = self._timeout(timeout)
         asked = Statement(self._inner.batched(), seconds)._ask(None)
         return RowStream(self._asker.router, asked, seconds, background.loop)
+
+    def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> LiveQuery:
+        """Return an iterator that yields the statement's current result, and then each changed result.
+
+        The statement runs again after commits: on the nearest replica in a session, and otherwise on the primary. A
+        result is never older than the previous one, even across a failover. A slow loop skips intermediate results and
+        gets the latest one. The database and the session can be used inside the loop.
+
+        Args:
+            timeout: The time limit for each run of the statement, and for retries while the database is unavailable,
+                in seconds. The default is 30. It does not limit the wait for a change.
+            idle_timeout: The number of seconds to wait for a change. The iteration ends if none arrives. By default, it
+                waits without a limit.
+
+        Returns:
+            An iterator over `LiveResult` objects. The statement first runs when the iteration begins.
+
+        Raises:
+            NotAllowed: The statement belongs to a transaction or a past state. During iteration: the statement writes,
+                or `raylite.shutdown` was called.
+            DatabaseNotFound: Raised during iteration if the database was deleted.
+            Error: Raised during iteration if the statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            for result in db.prepare("SELECT count(*) AS n FROM orders").watch():
+                print(result[0]["n"], "orders at", result.bookmark)
+                if result[0]["n"] == 4:
+                    break
+                db.execute("INSERT INTO orders (customer, qty) VALUES ('linus', 1)")
+            ```
+        """
+        text = self._inner.text_for(self._asker.database_id)
+        return LiveQuery(self._asker, text, self._timeout(timeout), idle_timeout)
 
     def _ask(self, timeout: float | None) -> Asked:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""

@@ -1,0 +1,260 @@
+"""Long polls and live queries in the simulator."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.test_reads import delay_reads
+from tests.simulation.system.workload import prepared
+
+from raylite.actors import machine
+from raylite.actors.sqlite.statement_run import StatementRun
+from raylite.actors.watchers import Watchers
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import Config
+from raylite.policies.errors import DatabaseNotFound, Overloaded
+from raylite.policies.system import REGISTRY
+from raylite.router.query.read import ReadRequest
+from raylite.router.query.watch import wait_for_commit
+
+ALL = "SELECT n FROM t ORDER BY n"
+PRIMARY, REPLICA = "primary:shop", "replica:shop:apac"
+
+
+class Consumer:
+    """Collects the results of a live query in the background."""
+
+    def __init__(self, statement, **options):
+        self.results = []
+        self.task = asyncio.create_task(self._run(statement.watch(**options)))
+
+    async def _run(self, live):
+        async for result in live:
+            self.results.append(result)
+
+    @property
+    def states(self):
+        return [[row[0] for row in result.rows] for result in self.results]
+
+    async def reaches(self, state, seconds=30.0):
+        await until(lambda: self.task.done() or self.states[-1:] == [state], seconds)
+        assert not self.task.done(), self.task.exception()
+        return self.results[-1]
+
+
+async def near_session(driver):
+    """Return a session in apac, once its replica serves it."""
+    session = (await driver.connect("shop", "apac")).with_session("first-primary")
+    while (await session.execute(ALL)).meta.served_by != REPLICA:
+        await asyncio.sleep(0.2)
+    return session
+
+
+async def ask(driver, method, *arguments):
+    return await driver.around.call(REGISTRY, method, *arguments, seconds=60.0)
+
+
+def test_wait_ends_at_the_next_commit_or_at_its_deadline():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        asker = (await near_session(driver)).asker
+        for primary, actor in ((True, PRIMARY), (False, REPLICA)):
+
+            def wait(after, seconds, primary=primary):
+                return wait_for_commit(asker.router, asker.database_id, after, seconds, primary=primary)
+
+            await asyncio.sleep(1)
+            first, began = await wait("", 4), system.loop.now
+            assert await wait(first, 4) == first
+            assert 4 <= system.loop.now - began < 4.5
+            waiting = asyncio.create_task(wait(first, 60))
+            await until(lambda actor=actor: system.service(actor).watchers)
+            await insert(db, 1)
+            assert await asyncio.wait_for(waiting, 0.1) > first
+
+    used(use)
+
+
+def test_live_query_survives_failures_moves_and_a_restore_until_the_database_is_deleted():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        consumers = [Consumer((await near_session(driver)).prepare(ALL)), Consumer(db.prepare(ALL))]
+
+        async def write(number):
+            await insert(db, number)
+            return [await one.reaches([*range(number + 1)]) for one in consumers]
+
+        first = await write(0)
+        assert [one.meta.served_by for one in first] == [REPLICA, PRIMARY]
+        system.kill(PRIMARY)
+        await write(1)
+        system.kill(REPLICA)
+        await write(2)
+        for number, placement in ((3, "shared"), (4, "dedicated")):
+            await ask(driver, "set_placement", "shop", placement)
+            await until(lambda placement=placement: (PRIMARY in system.guests) == (placement == "shared"))
+            await write(number)
+        await db.restore(first[0].bookmark)
+        for one in consumers:
+            await one.reaches([0])
+            assert one.states[-6:] == [[*range(count)] for count in (1, 2, 3, 4, 5, 1)]
+            bookmarks = [result.bookmark for result in one.results]
+            assert bookmarks == sorted(bookmarks)
+        await ask(driver, "delete", "shop")
+        for one in consumers:
+            with pytest.raises(DatabaseNotFound):
+                await asyncio.wait_for(one.task, 15)
+
+    used(use)
+
+
+def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_its_older_state():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        session = await near_session(driver)
+        consumer = Consumer(session.prepare(ALL))
+        await consumer.reaches([])
+        await until(lambda: system.service(REPLICA).watchers)
+        system.service(REPLICA)._following.close()
+        await insert(db, 1)
+        result = await consumer.reaches([1], 20)
+        assert result.meta.served_by != REPLICA
+
+        ReadRequest._first_actor = lambda self, route: REPLICA
+        await until(lambda: system.service(REPLICA).watchers, 5)
+        assert system.service(REPLICA).position < Bookmark.parse(result.bookmark)
+        await asyncio.sleep(4)
+        assert consumer.states == [[], [1]]
+
+    used(use)
+
+
+def test_commit_during_a_run_is_not_missed():
+    """The response's bookmark then covers a commit that the run did not see."""
+
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        session = await near_session(driver)
+        system.service(REPLICA)._copy.reads.read_inline = lambda *_: None
+        starts = delay_reads(ALL, 0.0)
+        consumer = Consumer(session.prepare(ALL))
+        await consumer.reaches([])
+        source = system.service(REPLICA)._copy
+        position = source.position
+        source.position = lambda deadline: machine.here.sleep(0.5) or position(deadline)
+        await insert(db, 1)
+        await until(lambda: len(starts) == 2)
+        await asyncio.sleep(0.1)
+        await insert(db, 2)
+        await consumer.reaches([1, 2], 5)
+        assert consumer.states == [[], [1], [1, 2]]
+        assert consumer.results[1].bookmark == consumer.results[2].bookmark
+
+    used(use)
+
+
+def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        sql, respond, sent = "SELECT n FROM t WHERE n < ?", Watchers._respond, []
+        consumers = [Consumer(db.prepare(sql).bind(10)) for _ in range(20)]
+        typed = [Consumer(db.prepare("SELECT typeof(?) FROM t LIMIT 1").bind(one)) for one in (1, 1.0)]
+        await until(lambda: len(system.service(PRIMARY).watchers or ()) == 22)
+        starts = delay_reads(sql, 0.0)
+        await insert(db, 1)
+        for one in consumers:
+            await one.reaches([1])
+        await typed[0].reaches(["integer"])
+        await typed[1].reaches(["real"])
+        assert len(starts) == 1
+
+        def record(self, group, waiter, answer):
+            sent.append(answer.results)
+            respond(self, group, waiter, answer)
+
+        Watchers._respond = record
+        await insert(db, 99)
+        await asyncio.sleep(7)
+        assert len(starts) == 2
+        assert sent
+        assert not any(sent)
+        assert all(one.states == [[], [1]] for one in consumers)
+
+    used(use)
+
+
+def test_watchers_in_a_host_keep_to_their_share_of_the_cpu():
+    async def use(system, driver):
+        databases = [await prepared(driver, name) for name in ("shop", "stock")]
+        assert system.guests[PRIMARY][0] is system.guests["primary:stock"][0]
+        sql, cost, seconds = "SELECT max(n) + 0 * ? FROM t", 0.02, 4
+        consumers = [Consumer(db.prepare(sql).bind(key)) for db in databases for key in range(2)]
+        for one in consumers:
+            await one.reaches([None])
+        start, starts, began, number = StatementRun.__init__, [], system.loop.now, 0
+
+        def start_slowly(self, compiled, *arguments):
+            start(self, compiled, *arguments)
+            if compiled.sql == sql:
+                starts.append(machine.here.sleep(cost))
+
+        StatementRun.__init__ = start_slowly
+        while system.loop.now < began + seconds:
+            number += 1
+            await asyncio.gather(*(insert(db, number) for db in databases), asyncio.sleep(0.1))
+        assert 0.5 < len(starts) * cost / (seconds * limits.WATCH_CPU_SHARE) < 1.15
+        for one in consumers:
+            await one.reaches([number], 2)
+
+    used(use, config=Config(placement="shared"))
+
+
+def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
+    async def use(system, driver):
+        limits.WATCHERS = 30
+        db = await prepared(driver, "shop")
+        primary = system.service(PRIMARY)
+        assert primary.watchers is None, "nothing exists before the first poll"
+        sql = "SELECT count(*) + 0 * ? FROM t"
+        consumers = [Consumer(db.prepare(sql).bind(key)) for key in range(limits.WATCHERS)]
+        await until(lambda: len(primary.watchers or ()) == limits.WATCHERS)
+        assert not primary.under_way()
+        with pytest.raises(Overloaded, match="30 waiting live queries"):
+            await Consumer(db.prepare(ALL), timeout=0.5).task
+
+        starts = delay_reads(sql, 1.0)
+        await insert(db, 1)
+        await asyncio.sleep(0.5)
+        assert len(starts) == limits.WATCH_CONNECTIONS
+        assert await asyncio.wait_for(rows(db), 0.1) == [1]
+
+        for one in consumers:
+            one.task.cancel()
+        await asyncio.sleep(limits.WATCH_POLL_SECONDS + 1)
+        await until(lambda: not primary.watchers._groups, 150)
+        assert (primary.watch_budget.waiters, primary.watch_budget.busy_queries) == (0, 0)
+
+    used(use)
+
+
+def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        live = (await near_session(driver)).prepare(ALL).watch()
+        await anext(live)
+        waiting, primary = asyncio.ensure_future(anext(live)), system.service(PRIMARY)
+        await asyncio.sleep(12)
+        assert system.service(PRIMARY) is primary
+        assert not primary.is_fenced
+        await insert(db, 1)
+        await waiting
+        await until(lambda: system.service(PRIMARY) is None)
+        waiting = asyncio.ensure_future(anext(live))
+        await until(lambda: system.service(PRIMARY) is not None)
+        await insert(db, 2)
+        assert (await waiting).rows == [(1,), (2,)]
+
+    used(use, rest_seconds=5.0)
