@@ -38,6 +38,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
+from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import (
     REGISTRY,
     REGISTRY_DATABASE,
@@ -334,7 +335,7 @@ class _Cluster(RayCluster):
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Nobody can end them."""
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         return Survey(tuple(sites))
 
     async def note_registry_members(self, members: Members) -> None:

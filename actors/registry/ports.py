@@ -11,6 +11,7 @@ from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus
+from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import Node, PrimaryConfig, Site
 
 T = TypeVar("T")
@@ -105,8 +106,8 @@ class Cluster(Protocol):
         """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
         ...
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
-        """Scan the disks of all nodes, and start the followers that are not where `sites` says.
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+        """Scan disks, start the followers that are not where `sites` says, and take the nodes that raylite needs.
 
         With `spare`, also start new followers until five are present.
         """

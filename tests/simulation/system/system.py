@@ -41,6 +41,7 @@ from raylite.policies.errors import DatabaseExists, Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
+from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import (
     REGISTRY,
     REGISTRY_DATABASE,
@@ -504,7 +505,7 @@ class Beneath(RayCluster):
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """They begin again by themselves."""
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         return Survey(tuple(self._system.sites))
 
     async def note_registry_members(self, members: Members) -> None:
