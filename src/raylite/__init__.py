@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     )
     from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.live_queries import AsyncLiveQuery, LiveQuery, LiveResult
     from raylite.router.client.records import Record
     from raylite.router.client.results import Meta, Result, Timings
     from raylite.router.client.sessions import AsyncSession, AsyncTransaction
@@ -86,6 +87,7 @@ _LAZY: Final = {
     ),
     "router.client.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "router.client.live_queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
     "router.client.records": ("Record",),
     "router.client.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
@@ -102,6 +104,7 @@ __version__ = RELEASE
 
 __all__ = [
     "AsyncDatabase",
+    "AsyncLiveQuery",
     "AsyncPast",
     "AsyncRowStream",
     "AsyncSession",
@@ -128,6 +131,8 @@ __all__ = [
     "InvalidName",
     "KeyForgotten",
     "LimitExceeded",
+    "LiveQuery",
+    "LiveResult",
     "Loaded",
     "Meta",
     "NoQuorum",
