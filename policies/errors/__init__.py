@@ -35,6 +35,7 @@ from raylite.policies.errors.outcome import (
 )
 from raylite.policies.errors.unavailable import (
     CursorLost,
+    DrainIncomplete,
     Interrupted,
     KeyForgotten,
     NoQuorum,
@@ -56,6 +57,7 @@ __all__ = [
     "CursorLost",
     "DatabaseExists",
     "DatabaseNotFound",
+    "DrainIncomplete",
     "Error",
     "ForeignDirectory",
     "FunctionError",

@@ -77,6 +77,25 @@ class Unreachable(Unavailable):
         return f"{self.what}: {self.reason}"
 
 
+class DrainIncomplete(Unavailable):
+    """raylite has not left a node by the end of the wait for its drain.
+
+    Attributes:
+        node: The beginning of the node's id.
+        reason: Why the wait ended, and what is left to do.
+    """
+
+    outcome = "raylite still uses the node."
+    advice = "A drain continues in the background unless it was undone. Drain the node again to wait for it."
+
+    def __init__(self, node: str, reason: str) -> None:
+        super().__init__(node, reason)
+        self.node, self.reason = node, reason
+
+    def _describe(self) -> str:
+        return f"node {self.node} is not drained: {self.reason}"
+
+
 class KeyForgotten(Unavailable):
     """The primary did not run a write, because it can no longer tell whether the same write was already applied.
 
