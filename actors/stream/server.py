@@ -11,11 +11,13 @@ import asyncio
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar, cast
+from itertools import count
+from typing import Any, Generic, TypeVar, cast
 
-from raylite.actors import machine
+from raylite.actors import log, machine
 from raylite.actors.machine import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
@@ -32,8 +34,10 @@ from raylite.actors.stream.hello import (
     new_process_id,  # fmt: skip
     tls_from_environment,
 )
+from raylite.actors.stream.ports import listen
 from raylite.actors.stream.trunk import FindParty, Trunk
 from raylite.policies import limits
+from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 
 __all__ = [
@@ -42,6 +46,7 @@ __all__ = [
     "to_failure",
 ]  # fmt: skip
 
+_PORT_RETRY = Backoff(0.1, 5.0)
 _P = TypeVar("_P", Connection, Trunk)
 Distance = Callable[[str, str], float]
 """Seconds, one way, from the first region to the second: what each write of a connection is delayed by."""
@@ -89,11 +94,13 @@ class _Local:
 class Server:
     """Listens for one actor and its guests. A connection that proves the key goes to the actor that it names.
 
-    endpoint: where to reach it; refused: connections turned away before they had proven anything.
+    refused: connections turned away before they had proven anything.
     """
 
     def __init__(self, party: Party, local: _Local, find_guest: FindParty) -> None:
-        self.endpoint = Endpoint("", 0, party.identity.actor, party.identity.region)
+        self._endpoint = Endpoint("", 0, party.identity.actor, party.identity.region)
+        self._port_error: Unreachable | None = None
+        self._port_wait: asyncio.Task[None] | None = None
         self.refused = 0
         self._party, self._local, self._find_guest = party, local, find_guest
         self._greeting: dict[_Arrival, None] = {}
@@ -106,25 +113,63 @@ class Server:
         cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
         tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
         connections: ConnectionGroup | None = None, find_guest: FindParty = lambda name: None,
+        ports: range | None = None,
     ) -> Server:  # fmt: skip
         """A server that listens on `host`, on a free port unless one is given; raises OSError.
 
         The actor's own connections join `connections`. While that group is fenced, the server accepts no new ones.
+
+        With `ports`, the server uses a port of that range. If none is free, the server keeps trying in the background,
+        because a restart of the actor would not free one.
         """
         loop = asyncio.get_running_loop()
         party = Party(identity, handler, on_crash, connections or ConnectionGroup())
         server = cls(party, _Local(identity.region, distance, cork or Cork(loop)), find_guest)
-        context, limit = (None, None) if tls is None else (tls.server, limits.HELLO_SECONDS)
-        listener = await loop.create_server(
-            lambda: _Arrival(server, identity), host, port, ssl=context, ssl_handshake_timeout=limit
-        )
-        server._listener = listener
+        if ports is None:
+            await server._listen(host, tls, host, port)
+        elif not await server._try_ports(host, tls, ports):
+            server._port_wait = loop.create_task(server._wait_for_port(host, tls, ports))
+        return server
+
+    async def _listen(self, host: str, tls: Tls | None, *address: Any, **options: Any) -> None:
+        """Start to accept connections. `address` and `options` are those of `create_server`."""
+        loop, identity = asyncio.get_running_loop(), self._party.identity
+        arrival = partial(_Arrival, self, identity)
+        if tls is not None:
+            options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HELLO_SECONDS}
+        self._listener = listener = await loop.create_server(arrival, *address, **options)
         bound: int = listener.sockets[0].getsockname()[1]
         beside = machine.here.listen_beside(host, bound) if tls is None else None
         if beside is not None:
-            server._beside = await loop.create_unix_server(lambda: _Arrival(server, identity), sock=beside)
-        server.endpoint = Endpoint(host, bound, identity.actor, identity.region)
-        return server
+            self._beside = await loop.create_unix_server(arrival, sock=beside)
+        self._endpoint, self._port_error = Endpoint(host, bound, identity.actor, identity.region), None
+
+    async def _try_ports(self, host: str, tls: Tls | None, ports: range) -> bool:
+        try:
+            listener = listen(host, ports)
+        except Unreachable as error:
+            if self._port_error is None:
+                log.note(log.Event("problem", error.summary))
+            self._port_error = error
+            return False
+        await self._listen(host, tls, sock=listener)
+        return True
+
+    async def _wait_for_port(self, host: str, tls: Tls | None, ports: range) -> None:
+        try:
+            for attempt in count():
+                await asyncio.sleep(_PORT_RETRY.delay(attempt, machine.here.random()))
+                if await self._try_ports(host, tls, ports):
+                    return
+        except Exception as error:  # noqa: BLE001 - no caller awaits this task
+            self._party.on_crash(error)
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """Where the server listens. Raises `Unreachable` while it waits for a free port."""
+        if self._port_error is not None:
+            raise copy(self._port_error)
+        return self._endpoint
 
     @property
     def connections(self) -> frozenset[Connection]:
@@ -143,6 +188,9 @@ class Server:
 
     async def stop(self) -> None:
         """Listen no more, end every connection, cancel what their handlers have under way, and wait for it."""
+        if self._port_wait is not None:
+            self._port_wait.cancel()
+            await asyncio.wait([self._port_wait])
         listeners = [one for one in (self._listener, self._beside) if one is not None]
         for one in listeners:
             one.close()

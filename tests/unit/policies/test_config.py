@@ -23,7 +23,8 @@ from raylite.policies.hosting import PlacementMode
 
 
 def test_every_numeric_setting_has_a_range() -> None:
-    assert list(RANGES) == [name for name in Config.__struct_fields__ if name != "placement"]
+    defaults = msgspec.structs.asdict(DEFAULT_CONFIG)
+    assert list(RANGES) == [name for name, value in defaults.items() if not isinstance(value, str)]
 
 
 def test_placement_accepts_only_the_modes() -> None:

@@ -1,0 +1,50 @@
+"""Listening sockets within the range of the setting `actor_ports`."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from contextlib import ExitStack
+
+from raylite.actors import machine
+from raylite.actors.machine import describe_cause
+from raylite.policies.errors import Unreachable
+
+_ADVICE = "Free some of these ports, or restart raylite with another range: `--set actor_ports=FIRST-LAST`."
+
+
+def listen(host: str, ports: range) -> socket.socket:
+    """Return a socket that listens on a free port of the range. Raise `Unreachable` if there is none.
+
+    The search starts at a random port, so that actors that start together rarely collide. A port whose earlier
+    connections are in TIME_WAIT counts as free, so a restart needs no spare ports.
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    first = int(machine.here.random() * len(ports))
+    for index in range(first, first + len(ports)):
+        try:
+            # This sets SO_REUSEADDR. Two processes can then bind one port, and only `listen` fails.
+            return socket.create_server((host, ports[index % len(ports)]), family=family)
+        except OSError as error:
+            if error.errno not in (errno.EADDRINUSE, errno.EACCES):
+                raise Unreachable(
+                    _describe(host, ports), f"cannot listen: {describe_cause(error)}"
+                ) from error
+    raise Unreachable(_describe(host, ports), "no port is free", _ADVICE)
+
+
+def check_free(host: str, ports: range, count: int) -> None:
+    """Raise `Unreachable` unless `count` ports of the range are free."""
+    with ExitStack() as taken:
+        for free in range(count):
+            try:
+                taken.enter_context(listen(host, ports))
+            except Unreachable as error:
+                if error.advice != _ADVICE:
+                    raise
+                reason = f"raylite needs {count} free ports to start, and found {free}"
+                raise Unreachable(_describe(host, ports), reason, _ADVICE) from None
+
+
+def _describe(host: str, ports: range) -> str:
+    return f"the port range {ports[0]}-{ports[-1]} (`actor_ports`) on {host}"
