@@ -9,9 +9,8 @@ import asyncio
 import os
 from collections.abc import Awaitable
 from contextlib import suppress
-from functools import partial
 
-from raylite.actors import threads
+from raylite.actors import log, threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
 from raylite.actors.cold.rebuild import history_of
@@ -24,6 +23,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.service import Service, Surroundings
 from raylite.actors.storage.directory import Leftovers, remove_copies
 from raylite.actors.storage.files import Files
+from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.stream.hello import Endpoint
@@ -168,7 +168,12 @@ class Follower(Service):
         await self._tick(self._logs)
 
     async def _open_journal(self, owner: Owner) -> Journal:
-        work = partial(Journal.open, self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
+        def work() -> Journal:
+            journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
+            if kind := network_file_system(self._directory):  # the start checked only the nodes of that time
+                log.note(log.Event("problem", network_warning(str(self.place("")), kind)))
+            return journal
+
         return await threads.run(work, discard=Journal.close)
 
     async def _tick(self, logs: StoredLogs) -> None:
