@@ -17,6 +17,7 @@ import resource
 import secrets
 import socket
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -27,6 +28,8 @@ from raylite.actors import kernel
 _kernel: Final = kernel.load()
 _kernel.prepare_process()
 _BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
+_SOCKET_PATH_BYTES: Final = 103
+"""The longest path of a Unix socket on macOS. Linux allows four more bytes."""
 
 
 class Machine:
@@ -184,6 +187,15 @@ def wall() -> float:
 def token_hex(size: int) -> str:
     """`size` bytes that nobody can guess, and that occur once, as hexadecimal digits."""
     return here.token(size).hex()
+
+
+def socket_temp_directory(path_bytes: int) -> str:
+    """Return a directory for temporary files in which a Unix socket can have a relative path of this length.
+
+    The default directory of macOS is too long for the sockets of a Ray node.
+    """
+    default = tempfile.gettempdir()
+    return default if len(os.fsencode(default)) + 1 + path_bytes <= _SOCKET_PATH_BYTES else "/tmp"
 
 
 def describe_cause(error: BaseException, known_path: str = "") -> str:
