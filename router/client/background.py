@@ -11,12 +11,12 @@ from collections.abc import Coroutine
 from concurrent.futures import CancelledError, Future
 from typing import TypeVar
 
-import uvloop
-
 from raylite.actors.executor import DaemonExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown
 from raylite.router.client.exit_order import at_exit
+
+import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
 T = TypeVar("T")
 _TURN_SECONDS = 0.5
