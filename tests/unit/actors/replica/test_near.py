@@ -357,3 +357,22 @@ def test_a_read_that_a_signal_interrupts_keeps_no_later_one_in_its_state(
             reader.read(rows, None, 10.0)
     copy.apply(primary.entries[3])
     assert count(reader, primary.entries[3].place) == (3, primary.entries[3].place)
+
+
+def test_barriers_separate_the_loads_of_the_marks_and_the_query(
+    reader: NearCopy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """ARM can reorder loads, so that a read would miss the entry that its mark shows."""
+    steps, mapped, execute = list[str](), reader._map, Engine.execute
+
+    class Recorded:
+        def __getitem__(self, part: slice) -> bytes:
+            steps.append(("seen", "seen again", "shown", "shown again")[part.start // PACKED_BYTES])
+            return mapped[part]
+
+    assert count(reader)
+    monkeypatch.setattr(reader, "_map", Recorded())
+    monkeypatch.setattr(machine.here, "memory_barrier", lambda: steps.append("|"))
+    monkeypatch.setattr(Engine, "execute", lambda *arguments: steps.append("query") or execute(*arguments))
+    assert count(reader)
+    assert " ".join(steps) == "shown | shown again query | seen | seen again"
