@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.port_range import ANY_PORT, parse_port_range
 
 _DAY_SECONDS = 86_400
 PLACEMENTS = ("auto", "dedicated", "shared")
@@ -84,6 +85,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Whether clients may run Python functions on a primary's node with `call`."""
     function_memory_bytes: int = 1 << 30
     """Maximum memory of a process that runs the functions of `call`."""
+    actor_ports: str = ANY_PORT
+    """TCP ports on which raylite's actors listen, as `FIRST-LAST`. With `any`, the operating system chooses them."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
@@ -102,6 +105,9 @@ def check_setting(name: str, value: object) -> None:
             *others, last = CHOICES[name]
             what = "a placement" if name == "placement" else f"a valid value for {name}"
             raise ParameterError(f"{value!r} is not {what}", f"Use {', '.join(others)} or {last}.")
+        return
+    if name == "actor_ports":
+        parse_port_range(value)
         return
     if name not in RANGES:
         names = ", ".join(Config.__struct_fields__)

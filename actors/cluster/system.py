@@ -18,6 +18,7 @@ from raylite.actors.cluster import (
     data_format,
     handles,
     nodes,
+    preflight,
     processes,
     ray_actors,
     ray_node,
@@ -276,6 +277,7 @@ def start_system(
     # A later start goes on without some disks.
     least = len(others) if members is None else (len(others) + 1) // 2
     _keep(others, directory, record, members, survey.next_number(held, sites), least)
+    preflight.check_nodes([one for one in there if one.id in {site.node for site in sites}], settings)
     started = {site.follower: handles.start_follower(site, settings) for site in sites}
     routing = handles.start_routing()
     ray_actors.answered([actor.endpoint.remote() for actor in started.values()])

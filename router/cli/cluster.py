@@ -12,8 +12,9 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import TypeVar
@@ -24,6 +25,7 @@ from raylite.actors.cluster import cold_check, data_format, final_upload, nodes,
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
+from raylite.actors.machine import socket_temp_directory
 from raylite.policies import limits
 from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
@@ -280,7 +282,7 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, places = parse(regions.split(",") if regions else DEFAULT)
-    with steps(what) as step, ExitStack() as undo:
+    with _warnings_printed(), steps(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
             _stop_left_over(path)
@@ -304,6 +306,17 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
         done = _within(path, enter, work)
         undo.pop_all()
     return done
+
+
+@contextmanager
+def _warnings_printed() -> Iterator[None]:
+    """Print the warnings of the block at its end, without Python's source locations."""
+    with warnings.catch_warnings(record=True) as caught:
+        try:
+            yield
+        finally:
+            for one in caught:
+                output.note(escape(f"Warning: {one.message}"))
 
 
 def _stop_left_over(path: Path) -> None:
@@ -350,6 +363,8 @@ POLL_SECONDS = 0.1
 _PORTS = range(20_000, 32_768)
 """Above the ports of Ray's workers, and below those that Linux assigns to outgoing connections and to port 0."""
 _PORT_PROBES = 200
+_RAY_SOCKET_BYTES = 87
+"""The longest path of a socket of Ray's within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
 def start_head(data_dir: Path) -> ClusterFile:
@@ -359,7 +374,7 @@ def start_head(data_dir: Path) -> ClusterFile:
     """
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
-    temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX)
+    temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_BYTES))
     ports = free_ports(4, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",

@@ -27,6 +27,8 @@ def render() -> str:
         meaning = Docstring(name, docstring and docstring.value).text
         if name in config.CHOICES:
             bounds = ", ".join(_format(name, one) for one in config.CHOICES[name])
+        elif name == "actor_ports":
+            bounds = "`any`, or `FIRST-LAST` from 1024 to 65535"
         else:
             bounds = " to ".join(_format(name, one) for one in config.RANGES[name])
         rows.append((f"`{name}`", _format(name, getattr(config.DEFAULT_CONFIG, name)), bounds, meaning))
