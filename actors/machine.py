@@ -142,6 +142,10 @@ class Machine:
         """
         return _kernel.limit_memory(extra_bytes)
 
+    def inherit_oom_score(self) -> None:
+        """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
+        _kernel.inherit_oom_score()
+
     def resident_bytes(self, pid: int) -> int:
         """Return the physical memory that a process of this user occupies, or 0 if it has exited."""
         import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly

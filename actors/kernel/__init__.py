@@ -48,6 +48,9 @@ class Kernel(Protocol):
     def limit_memory(self, extra_bytes: int) -> bool:
         """See `Machine.limit_memory`."""
 
+    def inherit_oom_score(self) -> None:
+        """See `Machine.inherit_oom_score`."""
+
 
 def load() -> Kernel:
     """Return the calls of this operating system.

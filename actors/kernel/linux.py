@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import select
@@ -89,3 +90,10 @@ def limit_memory(extra_bytes: int) -> bool:
     if soft == resource.RLIM_INFINITY or soft > used_bytes + extra_bytes:
         resource.setrlimit(resource.RLIMIT_AS, (used_bytes + extra_bytes, hard))
     return True
+
+
+def inherit_oom_score() -> None:
+    """Copy the parent's `oom_score_adj`. Linux lets any process undo a raise that an unprivileged process made."""
+    with contextlib.suppress(OSError):
+        score = Path(f"/proc/{os.getppid()}/oom_score_adj").read_text()
+        Path("/proc/self/oom_score_adj").write_text(score)

@@ -135,3 +135,7 @@ def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
 def limit_memory(extra_bytes: int) -> bool:
     """Return False. A process cannot rely on `RLIMIT_AS` here."""
     return False
+
+
+def inherit_oom_score() -> None:
+    """Do nothing. macOS has no such score."""
