@@ -61,8 +61,15 @@ class Hibernation:
         # With a short idle time, no primary would run long enough to trim its followers' logs.
         return await self.hibernate(entry, self.seconds, trims=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
 
-    async def hibernate(self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool) -> bool:
-        """Hibernate a database if all its copies have been idle this long. See `Primary.settle`."""
+    async def hibernate(
+        self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool, is_evicted: bool = False
+    ) -> bool:
+        """Hibernate a database if all its copies have been idle this long. See `Primary.settle`.
+
+        Raises:
+            Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
+                hibernates nevertheless, because it wakes in a host.
+        """
         if not self._reconciler.is_adopted(entry):
             return False
         run = self._reconciler.primary_run(entry.name)
@@ -72,6 +79,8 @@ class Hibernation:
         )  # `settle` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
+        if not is_evicted:
+            await self._cluster.nodes()  # only the head can answer this
         members = await settle(self._cluster, entry, idle_seconds, trims=trims)
         if members is None:
             return False
@@ -128,7 +137,9 @@ class Hibernation:
                 if actor != primary_name(entry.name) and not has_listed_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
-                    is_closed = await self.hibernate(entry, EVICTION_IDLE_SECONDS, trims=True)
+                    is_closed = await self.hibernate(
+                        entry, EVICTION_IDLE_SECONDS, trims=True, is_evicted=True
+                    )
                 else:
                     is_closed = await self.hibernate_if_due(entry)
         self._closing[host].discard(actor)
