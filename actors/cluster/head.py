@@ -1,0 +1,106 @@
+"""Makes requests to Ray's head node without blocking an event loop (docs/operations/head-node.md).
+
+While the head is down, Ray blocks a request until the head returns, and nothing can cancel the thread that waits.
+A process therefore stops making new requests once it has found the head down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import ray as _ray
+from ray.exceptions import RayError
+
+from raylite.actors.executor import to_daemon_thread
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+from raylite.policies.system import NAMESPACE
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+T = TypeVar("T")
+_ADVICE: Final = "Check that Ray's head node is running, then try again."
+
+
+class HeadWatch:
+    """Tells a slow request from a silent head. It sends no probe while requests are fast. Any thread may use it.
+
+    Args:
+        probe: Blocks until the head responds.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, probe: Callable[[], object], clock: Callable[[], float] = time.monotonic) -> None:
+        self._probe, self._clock = probe, clock
+        self._lock = threading.Lock()
+        self._probed_at: float | None = None
+
+    @property
+    def silent_seconds(self) -> float:
+        """The time for which the current probe has waited, or 0."""
+        probed_at = self._probed_at
+        return 0.0 if probed_at is None else self._clock() - probed_at
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a caller that has another way should avoid the head."""
+        return self.silent_seconds >= limits.HEAD_SLOW_SECONDS
+
+    @contextlib.contextmanager
+    def request(self) -> Generator[None]:
+        """Wrap a wait for the head on an event loop. Raise `Unreachable` at once if the head is down."""
+        if (seconds := self.silent_seconds) >= limits.HEAD_DOWN_SECONDS:
+            raise Unreachable("Ray", f"the head node has not responded for {seconds:.0f} s", _ADVICE)
+        timer = asyncio.get_running_loop().call_later(limits.HEAD_SLOW_SECONDS, self.suspect)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def suspect(self) -> None:
+        """Start a probe, unless one is waiting."""
+        with self._lock:
+            if self._probed_at is None:
+                threading.Thread(target=self._wait, name="raylite-head", daemon=True).start()
+                self._probed_at = self._clock()
+
+    def _wait(self) -> None:
+        try:
+            self._probe()
+        finally:
+            with self._lock:
+                self._probed_at = None
+
+
+def _probe() -> None:
+    """Look up a name that no actor has. Any outcome but a timeout ends the wait."""
+    while ray.is_initialized():
+        try:
+            ray.get_actor("probe of the head", namespace=NAMESPACE)
+        except TimeoutError:
+            continue
+        except (ValueError, RayError, RuntimeError):
+            pass
+        return
+
+
+watch: Final = HeadWatch(_probe)
+
+
+async def asked(work: Callable[..., T], *arguments: object) -> T:
+    """Run a function that needs Ray's head on a thread. Raise `Unreachable` if the head does not respond."""
+    try:
+        with watch.request():
+            async with asyncio.timeout(limits.START_SECONDS):
+                return await to_daemon_thread(partial(work, *arguments))
+    except TimeoutError as error:
+        raise Unreachable("Ray", "a request to the cluster timed out", _ADVICE) from error
+    except (RayError, RuntimeError) as error:
+        reason = f"a request to the cluster failed with {type(error).__name__}: {error}".removesuffix(": ")
+        raise Unreachable("Ray", reason, _ADVICE) from error

@@ -1,0 +1,48 @@
+"""What a cluster tolerates of the loss of Ray's head node (docs/operations/head-node.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+RECONNECT_SETTING: Final = "gcs_rpc_server_reconnect_timeout_s"
+"""Ray's setting for the time after which a process exits if it cannot reach the head."""
+RECONNECT_VARIABLE: Final = f"RAY_{RECONNECT_SETTING}"
+RAY_RECONNECT_SECONDS: Final = 60
+"""Ray's default for that setting."""
+
+
+class HeadStatus(msgspec.Struct, frozen=True):
+    """How the cluster depends on Ray's head node.
+
+    Attributes:
+        gcs_storage: Where Ray's GCS keeps its state: `memory`, `redis` or `rocksdb`, or "" if Ray does not say.
+        gcs_fault_tolerance: Whether a restarted head continues the cluster.
+        outlive_seconds: The time for which actors on workers outlive the head. It is 0 if no worker runs an actor.
+        actors: The names of the actors that run on the head, and so stop with it.
+    """
+
+    gcs_storage: str
+    gcs_fault_tolerance: bool
+    outlive_seconds: int
+    actors: tuple[str, ...]
+
+
+def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[int]) -> HeadStatus:
+    """Build the status. `worker_seconds` has the reconnect timeout of each worker that runs an actor."""
+    is_persistent = gcs_storage not in ("", "memory")
+    return HeadStatus(gcs_storage, is_persistent, min(worker_seconds, default=0), tuple(sorted(head_actors)))
+
+
+def reconnect_seconds(environment: Mapping[str, str], system_config: Mapping[str, object]) -> int:
+    """Return the time for which a Ray process is sure to outlive the head.
+
+    A process has several connections to the GCS. Ray opens the first before it has fetched the head's
+    `--system-config`, so that one follows the environment alone. The shortest timeout ends the process.
+    """
+    given = environment.get(RECONNECT_VARIABLE, "")
+    seconds = int(given) if given.isdecimal() else RAY_RECONNECT_SECONDS
+    configured = str(system_config.get(RECONNECT_SETTING, ""))
+    return min(seconds, int(configured)) if configured.isdecimal() else seconds
