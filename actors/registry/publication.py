@@ -6,12 +6,15 @@ import asyncio
 import contextlib
 from typing import Final
 
+from raylite.actors.registry import restarts
 from raylite.actors.registry.awake import AwakeDatabases
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.versions import Versions
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
+from raylite.policies.restarts import Cause
+from raylite.policies.system import ROUTING
 
 _COALESCE_SECONDS: Final = 0.1
 """Pause after each message, during which changes gather for the next."""
@@ -77,4 +80,5 @@ class Publication:
             self._silences = 0
             with contextlib.suppress(Error):
                 await self._cluster.replace_routing()
+                restarts.report(ROUTING, Cause.HUNG)
                 await self.publish()

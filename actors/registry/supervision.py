@@ -14,6 +14,7 @@ from typing import Protocol
 
 from raylite.actors.core import messages as m
 from raylite.actors.machine import boottime
+from raylite.actors.registry import restarts
 from raylite.actors.registry.ports import Cluster, Whereabouts
 from raylite.actors.service import Service
 from raylite.policies import limits
@@ -21,6 +22,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config, extra_takeover_seconds
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, may_agree
+from raylite.policies.restarts import Cause
 from raylite.policies.status import BLOCKED
 from raylite.policies.system import PrimaryConfig, primary_name, replica_name
 
@@ -125,6 +127,10 @@ class Supervision:
             if found.asleep or found.host:  # it has hibernated or moved meanwhile
                 return False
             await self._cluster.kill(actor)
+            if not location.node:
+                restarts.report(actor, Cause.CRASH, "the actor had no process")
+            else:
+                restarts.report(actor, Cause.HUNG if node_answers else Cause.NODE_LOST)
             await start(location.node, not node_answers)
         return True
 

@@ -1,0 +1,35 @@
+"""The recent restarts of actors, kept in Ray's GCS for as long as the cluster lives."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Final
+
+import msgspec
+from ray.exceptions import RayError
+
+from raylite.actors.cluster import ray_private
+from raylite.actors.executor import DaemonExecutor
+from raylite.policies.restarts import Restart, recent, with_restart
+
+_KEY: Final = b"restarts"
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
+_writer: Final = DaemonExecutor(1, "raylite-restarts")
+"""One thread, so that a process does not overwrite its own entries. Two processes can, but the log misses nothing."""
+
+
+def read() -> tuple[Restart, ...]:
+    """Return the recent restarts, newest first. Blocks."""
+    stored = ray_private.kv_get(_KEY)
+    return recent(_DECODER.decode(stored), time.time()) if stored else ()
+
+
+def add(restart: Restart) -> None:
+    """Store a restart in the background."""
+    _writer.submit(_store, restart)
+
+
+def _store(restart: Restart) -> None:
+    with contextlib.suppress(RayError):
+        ray_private.kv_put(_KEY, msgspec.msgpack.encode(with_restart(read(), restart)))

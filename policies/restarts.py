@@ -1,0 +1,66 @@
+"""Why an actor was restarted (docs/operations/monitoring.md)."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+
+
+class Cause(enum.StrEnum):
+    """The cause of a restart."""
+
+    MEMORY = "out of memory"
+    CRASH = "crash"
+    NODE_LOST = "node lost"
+    HUNG = "replaced as hung"
+
+
+_CAUSES: Final = {
+    "NODE_OUT_OF_MEMORY": Cause.MEMORY,
+    "NODE_DIED": Cause.NODE_LOST,
+    "SYSTEM_ERROR": Cause.CRASH,
+    "INTENDED_SYSTEM_EXIT": Cause.CRASH,
+    "WORKER_DIED": Cause.CRASH,
+}
+
+
+def cause_of_death(reason: str) -> Cause | None:
+    """Translate Ray's reason for an actor's death. Return None for a death that must not cause a restart.
+
+    Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
+    """
+    return _CAUSES.get(reason)
+
+
+class Restart(msgspec.Struct, frozen=True):
+    """The restarts of one actor that had the same cause.
+
+    Attributes:
+        actor: The actor's name.
+        cause: The cause.
+        time: The Unix time of the last of these restarts, in seconds.
+        count: The number of restarts.
+    """
+
+    actor: str
+    cause: Cause
+    time: float
+    count: int = 1
+
+
+def recent(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
+    """Return the entries that `raylite status` shows."""
+    return tuple(one for one in history if now - one.time <= limits.SHOWN_RESTART_SECONDS)
+
+
+def with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
+    """Add a restart to a history, newest first. An actor that keeps crashing takes only one entry."""
+    kept = recent(history, new.time)
+    same = [one for one in kept if (one.actor, one.cause) == (new.actor, new.cause)]
+    merged = msgspec.structs.replace(new, count=new.count + sum(one.count for one in same))
+    return (merged, *(one for one in kept if one not in same))[: limits.KEPT_RESTARTS]
