@@ -71,12 +71,19 @@ def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     return all(host.capacity and host.guests >= min(SPREAD_GUESTS, host.capacity // 2) for host in hosts)
 
 
-def node_for_host(hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int) -> str | None:
-    """Return the node for a region's next host, "" for any node, or None if the region has its maximum."""
+def node_for_host(
+    hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int, head: str = ""
+) -> str | None:
+    """Return the node for a region's next host, "" for any node, or None if the region has its maximum.
+
+    The node `head` gets a host only when the others have their share. Nothing restarts while the head is down.
+    """
     if len(hosts) >= hosts_per_node * max(1, len(nodes)):
         return None
     used = Counter(host.node for host in hosts)
-    return min(nodes, key=lambda node: (used[node], node), default="")
+    return min(
+        nodes, key=lambda node: (used[node] >= hosts_per_node, node == head, used[node], node), default=""
+    )
 
 
 def excess_guests(guests: int, capacity: int) -> int:

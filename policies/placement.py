@@ -11,7 +11,7 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
 from raylite.policies.regions import BUILT_IN, Regions
-from raylite.policies.system import Node, Site, follower_name
+from raylite.policies.system import Node, Site, Suitability, follower_name
 
 
 def node_of(site: Site) -> tuple[str, ...]:
@@ -61,6 +61,7 @@ def choose_followers(
 ) -> tuple[str, ...]:
     """Names of `count` followers, fewer if there are fewer: on as many nodes as can be, then zones, then regions.
 
+    Followers on spot, GPU, excluded or draining nodes are chosen only if there are too few others.
     Equal choices go to the region nearest to `near`, then by a digest of both names, so that databases spread over
     followers. The same arguments, in any order, give the same names. beside: those that are members already.
     """
@@ -82,7 +83,10 @@ def crowded(
     sites: of all followers; while a member is not among them nobody is to move, for it is missed first.
     """
     found, stay = list[str](), [site for site in sites if site.follower in members]
-    left = [site for site in sites if site.follower not in members] if len(stay) == len(members) else []
+    best = min((site.suitability for site in sites), default=Suitability.GOOD)
+    left = [site for site in sites if site.follower not in members and site.suitability is best]
+    if len(stay) < len(members):
+        return ()
     while len({site.node for site in stay}) < len(stay):
         used = Counter(map(node_of, stay))
         fullest = max(stay, key=lambda site: (used[node_of(site)], site.follower))
@@ -103,6 +107,7 @@ def place_followers(
     """Where follower actors run: each that has a directory on its node, and a new one on every node that has none.
 
     At least `least` in all, several on one node if there are fewer nodes; nodes beyond `FOLLOWER_NODES` get none.
+    The additional ones go to the most suitable nodes, and to the head last.
     homes: the node, one of `nodes`, of each follower that has a directory; first_new: the number of the first new one.
     """
     if not nodes:
@@ -111,7 +116,7 @@ def place_followers(
     sites = [_site(number, by_id[home]) for number, home in sorted(homes.items())]
     for number in count(first_new):
         used = [Counter(map(domain, sites)) for domain in DOMAINS]
-        node = min(nodes, key=lambda one: _crowd(_site(0, one), used))
+        node = min(nodes, key=lambda one: _node_cost(one, used))
         alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
             break
@@ -145,11 +150,17 @@ def tolerated_nodes(sites: Sequence[Site], members: int | None = None) -> int:
 
 def _cost(
     site: Site, used: Sequence[Counter[tuple[str, ...]]], database_id: str, near: str, regions: Regions
-) -> tuple[int, int, int, float, bytes, str]:
+) -> tuple[int, int, int, int, float, bytes, str]:
     nodes, zones, places = _crowd(site, used)
     distance = regions.distance_km(near, site.region)
     spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
-    return nodes, zones, places, float("inf") if distance is None else distance, spread, site.follower
+    kilometres = float("inf") if distance is None else distance
+    return site.suitability, nodes, zones, places, kilometres, spread, site.follower
+
+
+def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bool, int, int, bool, int, int]:
+    followers, zones, places = _crowd(_site(0, node), used)
+    return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, places
 
 
 def _crowd(site: Site, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:

@@ -26,16 +26,13 @@ from raylite.actors.cluster.ray_actors import (
     find,
     first_answer,
     forwarder,
-    in_region,
     keep_spare,
     kill_named,
     named,
-    off_node,
-    on_compatible_nodes,
     on_node,
-    preferring,
     set_gauge,
 )
+from raylite.actors.cluster.scheduling import on_held_nodes
 from raylite.actors.cluster.survey import followers_of
 from raylite.actors.core import messages as m
 from raylite.actors.executor import DaemonExecutor, to_daemon_thread
@@ -58,6 +55,7 @@ from raylite.policies.errors import Error, OutcomeUnknown, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, GuestBookmarks
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
+from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import (
     NAMESPACE,
     REGISTRY,
@@ -293,8 +291,8 @@ class RayCluster(Calls):
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         """See `Cluster.start_host`."""
-        options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
-        actor = actor_of(forwarder(Host), name, await asked(on_compatible_nodes, preferring(node, options)))
+        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, node=node))
+        actor = actor_of(forwarder(Host), name, options)
         await asked(actor.remote, name, region, self._settings, RaySurroundings())
 
     async def hosts(self) -> Sequence[str]:
@@ -305,8 +303,7 @@ class RayCluster(Calls):
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
         """See `Cluster.start_primary`."""
-        options = await asked(partial(in_region, strictly=strictly), config.region, self._settings, avoid)
-        options = await asked(on_compatible_nodes, preferring(node, options))
+        options = await asked(partial(on_held_nodes, config.region, avoid, strictly=strictly, node=node))
         actor = actor_of(forwarder(Primary), primary_name(config.database), options)
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
@@ -316,10 +313,9 @@ class RayCluster(Calls):
         """See `Cluster.start_replica`."""
         directory = self.directory(entry.database_id, f"replica-{region}")
         config = ReplicaConfig(entry.database_id, entry.name, region, directory)
-        options = await asked(partial(in_region, strictly=strictly), region, self._settings, avoid)
-        actor = actor_of(
-            forwarder(Replica), replica_name(entry.name, region), await asked(on_compatible_nodes, options)
-        )
+        # A replica may run on the head, where drivers can read its file in-process.
+        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, off_head=False))
+        actor = actor_of(forwarder(Replica), replica_name(entry.name, region), options)
         await asked(actor.remote, config, self._settings, RaySurroundings())
 
     async def kill(self, actor: str) -> None:
@@ -368,10 +364,12 @@ class RayCluster(Calls):
             if site.follower not in there:
                 await asked(start_follower, site, self._settings)
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool) -> Survey:
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         """See `Cluster.survey`."""
         start = partial(start_follower, settings=self._settings)
-        return await asked(partial(followers_of, spare=spare), tuple(sites), self._settings, start)
+        return await asked(
+            partial(followers_of, spare=spare, scope=scope), tuple(sites), self._settings, start
+        )
 
     async def note_registry_members(self, members: Members) -> None:
         """See `Cluster.note_registry_members`."""
@@ -396,17 +394,17 @@ def start_registry(plan: RegistryPlan, avoid: str = "") -> Any:
     directory = cluster.directory(registry_id, "primary")
     config = PrimaryConfig(registry_id, REGISTRY_DATABASE, plan.members, plan.sites[0].region, directory)
     arguments = config, plan.settings, RaySurroundings(), cluster, plan.sites, plan.record.rebuilt
-    return _start_guarded(Registry, REGISTRY, avoid, *arguments)
+    return _start_guarded(Registry, REGISTRY, on_held_nodes(avoid=avoid), *arguments)
 
 
-def start_routing(avoid: str = "") -> Any:
-    """The routing actor, as `start_registry`."""
-    return _start_guarded(Routing, ROUTING, avoid, RayStatuses())
+def start_routing(avoid: str = "", sites: Sequence[Site] = ()) -> Any:
+    """Start the routing actor, as `start_registry` does. See `on_held_nodes` for `sites`."""
+    return _start_guarded(Routing, ROUTING, on_held_nodes(avoid=avoid, sites=sites), RayStatuses())
 
 
-def _start_guarded(service: type, name: str, avoid: str, *arguments: object) -> Any:
+def _start_guarded(service: type, name: str, options: dict[str, Any], *arguments: object) -> Any:
     """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
-    actor = actor_of(compatibility.guarded(service), name, on_compatible_nodes(off_node(avoid)))
+    actor = actor_of(compatibility.guarded(service), name, options)
     return actor.remote(service, compatibility.refusal_of_unversioned, *arguments)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
@@ -26,7 +27,16 @@ from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.system import NAMESPACE, NO_REGION, STORAGE_LABEL, Node, RegistryPlan, SystemRecord
+from raylite.policies.system import (
+    NAMESPACE,
+    NO_REGION,
+    STORAGE_LABEL,
+    Node,
+    NodeGoal,
+    RegistryPlan,
+    Site,
+    SystemRecord,
+)
 from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -41,6 +51,8 @@ _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
 """Built at import, because msgspec can crash if two threads decode a type for the first time at once."""
+_plan_lock = threading.Lock()
+"""Keeps the registry's threads from undoing each other's changes of the plan."""
 _PLAN = b"registry-plan"
 _POLICY = b"routing-policy"
 _VERSION = b"version"
@@ -148,6 +160,8 @@ def on_nodes(
     `Error` is raised. Errors of the `fatal` classes are always raised. A node with another version of raylite
     fails with `UnsupportedVersion`, and does not run `work`. Blocks: not for an event loop.
     """
+    if not nodes:
+        return {}
     carry = _task(compatibility.checked_task())
     there = {
         carry.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
@@ -265,9 +279,19 @@ def remember(plan: RegistryPlan) -> None:
 
 def remember_members(members: Members) -> None:
     """Changes them in the plan; what nodes have on disk is the first members."""
-    plan = recall()
-    assert plan is not None, "a registry is started with a plan"
-    remember(msgspec.structs.replace(plan, members=members))
+    _change_plan(members=members)
+
+
+def remember_sites(sites: Sequence[Site], goal: NodeGoal) -> None:
+    """Change the sites and the goal in the plan."""
+    _change_plan(sites=tuple(sites), goal=goal)
+
+
+def _change_plan(**changes: object) -> None:
+    with _plan_lock:
+        plan = recall()
+        assert plan is not None, "a registry is started with a plan"
+        remember(msgspec.structs.replace(plan, **changes))
 
 
 def recall() -> RegistryPlan | None:
@@ -332,6 +356,17 @@ def homes() -> dict[str, Home]:
         one["Name"]: Home(machines.get(one["Address"]["NodeID"], ""), one["StartTime"] / 1000)
         for one in alive
     }
+
+
+def actors_by_node() -> dict[str, list[str]]:
+    """Return the names of raylite's running actors, by node id."""
+    named: list[dict[str, str]] = ray.util.list_named_actors(all_namespaces=True)
+    ours = {one["name"] for one in named if one["namespace"] == NAMESPACE}
+    found: dict[str, list[str]] = {}
+    for one in ray_private.actor_records():
+        if one["State"] == "ALIVE" and one["Name"] in ours and one["IsDetached"]:
+            found.setdefault(one["Address"]["NodeID"], []).append(one["Name"])
+    return found
 
 
 class Process:

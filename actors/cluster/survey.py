@@ -1,22 +1,37 @@
-"""Looks at all nodes: followers that are on their disks are started there, and new ones where there are too few.
+"""Scans the nodes' disks, starts the followers that it finds, and starts new ones on the nodes that raylite takes.
 
 Ray gives a node a new id whenever it starts, so after a restart only the disks can tell where a follower belongs.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.founding import Holding, Journal
+from raylite.actors.cluster.scheduling import no_usable_node
 from raylite.actors.registry.ports import Survey
-from raylite.policies.errors import Corrupt
+from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement import place_followers
+from raylite.policies.storage_nodes import (
+    FULL_GROWTH,
+    HELD_NODES,
+    NO_GOAL,
+    Growth,
+    SurveyScope,
+    next_goal,
+    nodes_to_take,
+    usable_nodes,
+)
 from raylite.policies.system import (
+    STORAGE_LABEL,
     Node,
-    RegistryPlan,
+    NodeGoal,
     Settings,
     Site,
     SystemRecord,
@@ -26,6 +41,10 @@ from raylite.policies.system import (
 
 Holdings = Mapping[str, Holding]
 """What the disk of each node has, by the node's id; nodes that could not be asked are missing."""
+_LEFT_WORKERS = (
+    "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
+    f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_LABEL}=true."
+)
 
 
 def place(
@@ -35,23 +54,85 @@ def place(
     virtual: Sequence[str],
     *,
     spare: bool = False,
+    goal: NodeGoal = NO_GOAL,
+    growth: Growth = FULL_GROWTH,
 ) -> tuple[Site, ...]:
-    """Where followers run: those with a journal beside it, a new one on each node that has none, at least five in all.
+    """Return where followers run: beside each journal, on each node that raylite takes, and at least five in all.
 
-    known: as they were before. One whose journal is on none of these disks is at home where it was started, if that
-    node lives. Else it is not placed, and its number is not used again; it counts as one of five, since it may come
-    back, unless `spare`. virtual: regions that share the node.
-    Raises `Corrupt` if two disks have the journal of one follower, and it is not known which of them it uses.
+    A known follower whose journal is on none of these disks stays where it was started, if that node is in `holdings`.
+    Otherwise it is not placed, and its number is not used again.
+
+    Args:
+        nodes: All live nodes.
+        holdings: The disks that can be used.
+        known: Where the followers were before.
+        virtual: The regions that share one node.
+        spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
+        goal: See `NodeGoal`.
+        growth: See `Growth`.
+
+    Raises:
+        Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
     """
-    before = tuple(known)
-    homes = _homes(holdings, {site.follower: site.node for site in before})
-    asked = [node for node in nodes if node.id in holdings]
+    before, alive = tuple(known), {node.id for node in nodes}
+    unavailable = alive - holdings.keys()
+    usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
+    homes = _homes(holdings, {site.follower: site.node for site in before}, usable)
     starting = {follower_number(site.follower): site.node for site in before if site.node in holdings}
-    homes = {number: node for number, node in starting.items() if number not in homes} | homes
+    draining = {node.id for node in nodes if node.draining} & unavailable
+    running = {follower_number(site.follower) for site in before if site.node in draining}
+    homes = {number: node for number, node in (starting | homes).items() if number not in running}
+    held = {*homes.values(), *(site.node for site in before if site.node in alive)}
+    held |= {node.id for node in nodes_to_take(nodes, held, goal, growth, unavailable)}
     first_new = next_number(holdings, before)
     absent = 0 if spare else first_new - len(homes)
-    sites = place_followers(asked, homes, first_new, FOLLOWERS - absent)
+    chosen = [node for node in nodes if node.id in held - unavailable]
+    sites = place_followers(chosen, homes, first_new, FOLLOWERS - absent)
     return tuple(_in_virtual_region(site, virtual) for site in sites) if virtual else sites
+
+
+def at_start(
+    nodes: Sequence[Node], holdings: Holdings, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
+) -> tuple[tuple[Site, ...], NodeGoal]:
+    """Return the sites and the goal of a system that starts. See `place`.
+
+    A program may start raylite at any moment, when the autoscaler's workers are there for its tasks. Such a start takes
+    them only if there is no other usable node. An operator's start sets `take_autoscaled`.
+
+    Raises:
+        Unreachable: raylite may use no node.
+    """
+    sites = place(nodes, holdings, (), virtual, spare=spare)
+    optional = {
+        node.id for node in nodes if node.autoscaled and not node.storage and not holdings[node.id].journals
+    }
+    has_others = any(node.id not in optional for node in usable_nodes(nodes))
+    if not take_autoscaled and has_others and any(site.node in optional for site in sites):
+        others = {node: one for node, one in holdings.items() if node not in optional}
+        sites = place(nodes, others, (), virtual, spare=spare)
+        warnings.warn(_LEFT_WORKERS, RuntimeWarning, stacklevel=2)
+    if not sites:
+        raise no_usable_node()
+    held = {site.node for site in sites}
+    goal = next_goal(nodes, held)
+    absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
+    return sites, msgspec.structs.replace(goal, count=goal.count + absent)
+
+
+def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], dict[str, Holding]]:
+    """Return the nodes that count for a start, and the contents of their disks. See `nodes.on_nodes` for `failed`.
+
+    Any node may have a journal. But a node that raylite would not take cannot prevent the start, because raylite need
+    not be installed there.
+
+    Raises:
+        UnsupportedVersion: A node that raylite may take has another version of raylite, or data of an unknown format.
+    """
+    alive = nodes.live_nodes()
+    usable = usable_nodes(alive)
+    found = nodes.holdings(usable, data_dir, failed, fatal=(UnsupportedVersion,))
+    found |= nodes.holdings([one for one in alive if one not in usable and not one.draining], data_dir, {})
+    return [one for one in alive if one in usable or one.id in found], found
 
 
 def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings, tuple[str, ...]]:
@@ -82,7 +163,7 @@ def next_number(holdings: Holdings, known: Iterable[Site]) -> int:
     return max(used, default=-1) + 1
 
 
-def _homes(holdings: Holdings, before: Mapping[str, str]) -> dict[int, str]:
+def _homes(holdings: Holdings, before: Mapping[str, str], usable: Collection[str]) -> dict[int, str]:
     """The node of each journal. Nodes of one machine may share a directory: then one that had it, or has fewest."""
     homes: dict[int, str] = {}
     twice = {error.where: error for error in doubles(holdings)}
@@ -91,7 +172,9 @@ def _homes(holdings: Holdings, before: Mapping[str, str]) -> dict[int, str]:
         had, problem = before.get(follower_name(number), ""), twice.get(follower_name(number))
         if had not in there and problem is not None:
             raise problem
-        homes[number] = had if had in there else min(there, key=lambda node: loads[node])
+        homes[number] = (
+            had if had in there else min(there, key=lambda node: (node not in usable, loads[node]))
+        )
     return homes
 
 
@@ -125,19 +208,29 @@ Start = Callable[[Site], object]
 """Starts a follower on the node that has, or gets, its directory."""
 
 
-def followers_of(sites: Sequence[Site], settings: Settings, start: Start, *, spare: bool) -> Survey:
-    """Starts the followers that are on the nodes' disks and not among `sites`, and new ones where there are too few.
+def followers_of(
+    sites: Sequence[Site], settings: Settings, start: Start, *, spare: bool, scope: SurveyScope = HELD_NODES
+) -> Survey:
+    """Start the followers that are on the nodes' disks and not among `sites`, and new ones where raylite needs them.
 
-    Ray starts a registry anew with what its first process was given: the plan knows who has come since.
+    A scan runs a task on the node, which resets the autoscaler's idle timer. A survey therefore scans as few nodes as
+    it can. Ray restarts a registry with the arguments of its first process, so the plan may know further sites.
     """
     plan = nodes.recall()
     assert plan is not None, "a registry is started with a plan"
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
-    alive, failed = nodes.live_nodes(), dict[str, str]()
-    holdings = nodes.holdings(alive, settings.data_dir, failed)
-    found, problems = without_foreign(holdings, plan.record)
-    there = [node for node in alive if node.id in found]
-    placed = place(there, found, sites, settings.virtual, spare=spare)
+    alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
+    goal = NodeGoal(labelled=plan.goal.labelled) if scope.growth.full else plan.goal
+    wanted = {node.id for node in nodes_to_take(alive, held, goal, scope.growth, scope.skipped)}
+    if not (spare or wanted or scope.new or scope.growth.full):
+        return Survey(sites)
+    candidates = {node.id for node in usable_nodes(alive, labelled=goal.labelled)} if wanted else set[str]()
+    due = held | {*scope.new} | (candidates - {*scope.skipped})
+    scanned = [node for node in alive if node.id in due and not node.draining]
+    holdings = nodes.holdings(scanned, settings.data_dir, failed)
+    found, _ = without_foreign(holdings, plan.record)
+    placed = place(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
+    there = [node for node in alive if any(site.node == node.id for site in placed)]
     following = next_number(found, (*sites, *placed))
     first = next((one.members for one in found.values() if one.members is not None), plan.members)
     # The first members: the plan's are those of now.
@@ -150,9 +243,22 @@ def followers_of(sites: Sequence[Site], settings: Settings, start: Start, *, spa
             _move(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
-    nodes.remember(RegistryPlan(plan.record, plan.members, everybody, settings))
-    problems = (*problems, *in_words(failed), *(f"{one.summary}. {one.advice}" for one in doubles(found)))
-    return Survey(everybody, problems, tuple(node.id for node in alive if node.id not in holdings))
+    nodes.remember_sites(everybody, next_goal(alive, {site.node for site in everybody}, goal))
+
+    # A node that raylite does not need is no problem, unless it may have a missing journal.
+    relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
+    _, foreign = without_foreign(
+        {node: one for node, one in holdings.items() if node in relevant}, plan.record
+    )
+    problems = (
+        *foreign,
+        *in_words({node: why for node, why in failed.items() if node in relevant}),
+        *(f"{one.summary}. {one.advice}" for one in doubles(found)),
+    )
+    # A node with a journal that was not placed may be a draining node that has restarted, before Ray has noticed.
+    numbers = {follower_number(site.follower) for site in placed}
+    done = {node for node, one in found.items() if all(journal.number in numbers for journal in one.journals)}
+    return Survey(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
 
 
 def in_words(failed: Mapping[str, str]) -> list[str]:

@@ -26,7 +26,7 @@ from raylite.policies.host_placement import (
 )
 from raylite.policies.hosting import HostReport, host_name
 from raylite.policies.lru import SqlCache
-from raylite.policies.system import Settings, database_of, primary_name
+from raylite.policies.system import Node, Settings, database_of, primary_name
 
 _ROOM_SECONDS: Final = 3.0
 """Time that a guest waits for an eviction from full hosts."""
@@ -113,18 +113,22 @@ class Hosts:
     async def has_alternative(self, host: HostSupervisor) -> bool:
         """Return whether another host of the region has room, or can start."""
         nodes, loads = await self._nodes_in(host.region), self._loads(host.region)
-        can_start = node_for_host(loads, nodes, self._settings.config.hosts_per_node) is not None
+        can_start = self._node_for_host(host.region, nodes) is not None
         return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
 
-    async def _nodes_in(self, region: str) -> list[str]:
+    async def _nodes_in(self, region: str) -> list[Node]:
         nodes = () if self._settings.virtual else await self._context.surveyor.nodes(cached=True)
-        return [one.id for one in nodes if one.region == region]
+        return [one for one in nodes if one.region == region]
+
+    def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
+        ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
+        return node_for_host(self._loads(region), ids, self._settings.config.hosts_per_node, head)
 
     def _loads(self, region: str) -> list[HostLoad]:
         return [one.load for one in self._supervisors.values() if one.region == region]
 
-    def _start_host(self, region: str, nodes: list[str]) -> None:
-        node = node_for_host(self._loads(region), nodes, self._settings.config.hosts_per_node)
+    def _start_host(self, region: str, nodes: list[Node]) -> None:
+        node = self._node_for_host(region, nodes)
         if node is not None:
             name = next(
                 name for number in count() if (name := host_name(region, number)) not in self._supervisors

@@ -117,7 +117,7 @@ def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:
 def test_a_database_is_made_with_five_followers_and_copies_in_every_region(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         assert len(await world.create("a")) == 5
-        started = {one[:2] for one in world.cluster.done if one[0] != "wait"}
+        started = {one[:2] for one in world.cluster.done if one[0] not in ("wait", "survey")}
         replicas = {("replica", f"replica:a:{region}") for region in ("enam", "weur", "apac")}
         assert replicas | {("primary", "a")} == started
         assert world.cluster.table.routes["a"].primary.region == "weur"

@@ -6,7 +6,6 @@ import pickle
 import subprocess
 import sys
 from functools import partial
-from types import SimpleNamespace
 from unittest import mock
 
 import cloudpickle
@@ -14,12 +13,12 @@ import pytest
 from ray.exceptions import RayTaskError
 
 import raylite
-from raylite.actors.cluster import compatibility, nodes, ray_actors, system
+from raylite.actors.cluster import compatibility, nodes, ray_private, scheduling, system
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.registry.registry import Registry
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.system import Node
+from raylite.policies.system import Node, Site
 from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
 from raylite.router.cli import cluster
 
@@ -36,13 +35,12 @@ STARTS = [
 def stored(monkeypatch):
     """Replace Ray's key-value store, and fail a test that would start Ray."""
     values = {}
-    fake = SimpleNamespace(
-        _internal_kv_get=lambda key, **_: values.get(key),
-        _internal_kv_put=lambda key, value, **_: values.update({key: value}),
-        _internal_kv_del=lambda key, **_: values.pop(key, None),
-        _internal_kv_list=lambda prefix, **_: [key for key in values if key.startswith(prefix)],
+    monkeypatch.setattr(ray_private, "kv_get", values.get)
+    monkeypatch.setattr(ray_private, "kv_put", values.__setitem__)
+    monkeypatch.setattr(ray_private, "kv_delete", lambda key: values.pop(key, None))
+    monkeypatch.setattr(
+        ray_private, "kv_keys", lambda prefix: [key for key in values if key.startswith(prefix)]
     )
-    monkeypatch.setattr(nodes, "kv", fake)
     monkeypatch.setattr(nodes, "connect", lambda *_: pytest.fail("Ray was started"))
     monkeypatch.setattr("ray.init", lambda *_, **__: pytest.fail("Ray started by itself"))
     monkeypatch.setattr(cluster, "start_head", lambda *_: pytest.fail("Ray was started"))
@@ -140,6 +138,9 @@ def test_call_without_a_protocol_does_not_reach_the_service():
     assert actor.service == ["new"]
 
 
+SITES = [Site("follower:0", GOOD, "enam"), Site("follower:1", OTHER, "weur")]
+
+
 def second_node_answers(monkeypatch, answer):
     ray = mock.Mock()
     ray.remote()().options().remote.side_effect = [GOOD, OTHER]
@@ -164,10 +165,7 @@ def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatc
     failed = {}
     assert list(nodes.holdings(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
-    assert ray_actors.on_compatible_nodes(ray_actors.off_node("c")) == {
-        "label_selector": {nodes.NODE_LABEL: f"!in({OTHER},c)"},
-        "fallback_strategy": [{"label_selector": {nodes.NODE_LABEL: f"!in({OTHER})"}}],
-    }
+    assert OTHER not in str(scheduling.on_held_nodes(sites=SITES))
     second_node_answers(monkeypatch, (compatibility.VERSION, Holding()))
     nodes.holdings(nodes.live_nodes(), "", {})
-    assert ray_actors.on_compatible_nodes({}) == {}
+    assert OTHER in str(scheduling.on_held_nodes(sites=SITES))

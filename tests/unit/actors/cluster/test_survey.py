@@ -16,6 +16,7 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
+from raylite.policies.storage_nodes import SurveyScope
 from raylite.policies.system import (
     RECORD_VERSION,
     Node,
@@ -47,11 +48,12 @@ def _homes(sites: Sequence[Site]) -> dict[int, str]:
     return {follower_number(site.follower): site.node for site in sites}
 
 
-def test_a_new_system_has_a_follower_on_every_node() -> None:
-    nodes = _nodes("enam", "enam", "weur", "weur", "apac", "apac", "apac")
+def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
+    nodes = _nodes("enam", "enam", "enam", "enam", "weur", "weur", "apac")
     sites = place(nodes, _held(nodes, *[()] * 7), (), ())
-    assert sorted(_homes(sites)) == list(range(7))
-    assert {site.node for site in sites} == {node.id for node in nodes}
+    assert sorted(_homes(sites)) == list(range(5))
+    assert len({site.node for site in sites}) == FOLLOWERS
+    assert Counter(site.region for site in sites) == {"enam": 2, "weur": 2, "apac": 1}
     assert [site.region for site in sites] == [nodes[int(site.node[-1])].region for site in sites]
 
 
@@ -163,7 +165,8 @@ def test_any_nodes_that_come_back_bring_exactly_their_followers(
     assert {n: home for n, home in homes.items() if n < 10} == {
         n: f"life-2-{disk}" for n, disk in disks.items() if disk in alive
     }
-    assert {node.id for node in nodes} == set(homes.values())
+    with_journal = len(alive.intersection(disks.values()))
+    assert len(set(homes.values())) == max(with_journal, min(len(alive), FOLLOWERS))
     assert not spare or len(homes) >= FOLLOWERS
 
 
@@ -193,15 +196,16 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
         """There is no actor yet."""
 
     monkeypatch.setattr(nodes, "recall", lambda: RegistryPlan(record, later, (), settings))
+    scope = SurveyScope(new=("node-0", "node-1"))
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
     monkeypatch.setattr(nodes, "holdings", holdings)
     monkeypatch.setattr(nodes, "keep", keep)
     monkeypatch.setattr(nodes, "remember", remember)
     monkeypatch.setattr(ray_actors, "find", nothing)
-    sites = followers_of((), settings, nothing, spare=False).sites
+    sites = followers_of((), settings, nothing, spare=False, scope=scope).sites
     assert kept == [first, later]
     assert len(sites) == 2
-    without = followers_of((), settings, nothing, spare=False).sites
+    without = followers_of((), settings, nothing, spare=False, scope=scope).sites
     assert [one.follower for one in without] == ["follower:0"], "nobody could note the number of a new one"
 
 
@@ -227,6 +231,8 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
     monkeypatch.setattr(ray_actors, "find", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
     found = followers_of((first,), settings, lambda _: None, spare=False).sites
     assert late in found
+    found = followers_of((first,), settings, lambda _: None, spare=True).sites
+    assert late in found
     assert kept[-1].sites == found
 
 
@@ -236,7 +242,7 @@ def test_a_follower_that_is_still_starting_is_not_given_a_second_one_beside_it()
     held = _held(nodes, [0], [1], [2], [3], [4], [], [])
     known = [Site(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)]
     sites = place(nodes, held, known, ())
-    assert _homes(sites) == {number: f"node-{number}" for number in range(7)}
+    assert _homes(sites) == {number: f"node-{number}" for number in range(6)}
     left = [one for one in nodes if one.id != "node-5"]
     del held["node-5"]
     assert 5 not in _homes(place(left, held, known, ()))

@@ -1,0 +1,74 @@
+"""Chooses the nodes on which Ray may start, and later restart, an actor that is not a follower."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+from raylite.actors.cluster import nodes
+from raylite.policies.errors import Unreachable
+from raylite.policies.storage_nodes import node_choices, serving_nodes
+from raylite.policies.system import STORAGE_LABEL, Node, Site, Suitability
+
+
+def on_held_nodes(
+    region: str = "",
+    avoid: str = "",
+    *,
+    strictly: bool = False,
+    node: str = "",
+    off_head: bool = True,
+    sites: Sequence[Site] = (),
+) -> dict[str, Any]:
+    """Return actor options that keep the actor on the nodes that raylite holds. Blocks.
+
+    Ray reuses the options at every restart, when some nodes may have been drained. The first choice is therefore a
+    single node, which also has the actor's files. No choice admits a node that joins later. If all named nodes are
+    gone, Ray gives the actor up, and raylite starts it again with new options.
+
+    Args:
+        region: See `node_choices`, also for `avoid`, `strictly` and `off_head`.
+        avoid: A node to avoid.
+        strictly: Whether to prefer another region to the node `avoid`.
+        node: The node to use if raylite holds it and it is not draining.
+        off_head: Whether to prefer workers to the head.
+        sites: Where the followers run, if Ray does not have the system's plan yet.
+
+    Raises:
+        Unreachable: The cluster has no node that raylite may use.
+    """
+    plan, alive, incompatible = nodes.recall(), nodes.live_nodes(), nodes.incompatible_nodes()
+    held = {site.node for site in sites or (plan.sites if plan else ())}
+    alive = [one for one in alive if one.id not in incompatible] or alive
+    serving = serving_nodes(alive, held, labelled=plan is not None and plan.goal.labelled)
+    if not serving:
+        raise no_usable_node()
+    choices = node_choices(serving, region, avoid, strictly=strictly, off_head=off_head)
+    named = [one for one in alive if one.id == node and node in held and not one.draining]
+    first = named or [random.choice(choices[0])]
+    return {
+        "label_selector": _selector(first),
+        "fallback_strategy": [{"label_selector": _selector(group)} for group in choices],
+    }
+
+
+def storage_nodes() -> list[Node]:
+    """Return the live nodes that have a follower, without those that raylite should leave. Blocks."""
+    plan, alive = nodes.recall(), nodes.live_nodes()
+    held = {site.node for site in plan.sites} if plan else set[str]()
+    kept = [one for one in alive if one.id in held and one.suitability < Suitability.EXCLUDED]
+    return kept or serving_nodes(alive, held)
+
+
+def no_usable_node() -> Unreachable:
+    """Return the error for a cluster whose live nodes are all excluded or draining."""
+    return Unreachable(
+        "the Ray cluster",
+        "the cluster has no live node that raylite may use",
+        f"Start a node with the label {STORAGE_LABEL}=true. See docs/operations/nodes.md.",
+    )
+
+
+def _selector(group: Sequence[Node]) -> dict[str, str]:
+    return {nodes.NODE_LABEL: f"in({','.join(sorted(one.id for one in group))})"}

@@ -1,0 +1,54 @@
+"""A node without a follower gets no host, until raylite needs the node."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.simulation.system.helpers import insert, played, rows, until
+from tests.simulation.system.system import Beneath, System
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.cluster.founding import Holding
+from raylite.actors.cluster.survey import place
+from raylite.actors.registry.ports import Survey
+from raylite.policies.system import REGISTRY, NodeGoal
+
+UNHELD = "node-5"
+
+
+def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
+    start_follower = System.start_follower
+
+    async def survey(self, sites, *, spare, scope):
+        alive = await self.nodes()
+        disks = {node.id: Holding() for node in alive}
+        for site in place(alive, disks, sites, (), goal=NodeGoal(5), growth=scope.growth):
+            if site.follower not in self._system.actors:
+                start_follower(self._system, site.node)
+        return Survey(tuple(self._system.sites))
+
+    monkeypatch.setattr(
+        System, "start_follower", lambda self, node: node == UNHELD or start_follower(self, node)
+    )
+    monkeypatch.setattr(Beneath, "survey", survey)
+
+    async def scenario(system):
+        driver = system.driver("client", "apac")
+
+        async def use():
+            await driver.around.call(REGISTRY, "ensure", "shop", "apac", "", "shared", seconds=60)
+            database = await prepared(driver, "shop")
+            await insert(database, 1)
+            await asyncio.sleep(10)
+            assert "follower:5" not in system.actors
+            assert system.actors["host:apac:0"].node.name == "node-2"
+
+            system.power_off("node-2")
+            await until(lambda: "follower:5" in system.actors)
+            entry = await driver.entry("later")
+            assert "follower:5" in {one.follower for one in entry.members.current}
+            assert await rows(database) == [1]
+
+        await driver.start(use())
+
+    played(scenario)

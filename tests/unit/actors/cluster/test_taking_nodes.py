@@ -1,0 +1,263 @@
+"""The surveyor, the survey and the actor options together, on a fake Ray cluster whose nodes come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+
+import msgspec
+import pytest
+
+from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
+from raylite.actors.cluster.founding import Holding, Journal
+from raylite.actors.registry.followers import Enlistment, Surveyor
+from raylite.policies.errors import Unreachable
+from raylite.policies.limits import SPARE_SECONDS
+from raylite.policies.quorum import Members
+from raylite.policies.regions import Regions
+from raylite.policies.system import (
+    RECORD_VERSION,
+    STORAGE_LABEL,
+    Node,
+    RegistryPlan,
+    Settings,
+    SystemRecord,
+    follower_number,
+)
+
+SETTINGS = Settings("system", "data", b"key", Regions())
+RECORD = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
+HEAD = Node("head", "enam", head=True)
+
+
+def workers(count, **traits):
+    return [Node(f"w{number}", "enam", **traits) for number in range(count)]
+
+
+class Cluster:
+    """A running system. `tasks` counts the tasks on each node, which reset the autoscaler's idle timer."""
+
+    def __init__(self, monkeypatch, alive, *, journals=None, broken=(), take_autoscaled=True):
+        self.alive = {one.id: one for one in alive}
+        self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
+        monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
+        monkeypatch.setattr(nodes, "holdings", self._holdings)
+        monkeypatch.setattr(
+            nodes, "keep", lambda there, *_: self.tasks.update(one.id for one in there) or len(there)
+        )
+        monkeypatch.setattr(nodes, "recall", lambda: self.plan)
+        monkeypatch.setattr(nodes, "remember", lambda plan: setattr(self, "plan", plan))
+        monkeypatch.setattr(nodes, "incompatible_nodes", list)
+        monkeypatch.setattr(ray_actors, "find", lambda _: None)
+        self.failed = {}
+        there, found = survey.scan_at_start("data", self.failed)
+        self.first, goal = survey.at_start(
+            there, found, (), spare=not journals, take_autoscaled=take_autoscaled
+        )
+        self.plan = RegistryPlan(RECORD, Members(()), self.first, SETTINGS, goal)
+        for site in self.first:
+            self._start(site)
+        self.restart_registry()
+
+    def restart_registry(self):
+        self.surveyor = Surveyor(self, self.first, (), lambda: self.now)
+        self.wait()
+
+    def _holdings(self, there, _path, failed, **_):
+        self.tasks.update(one.id for one in there)
+        failed |= {one.id: "no raylite here" for one in there if one.id in self.broken}
+        return {one.id: self._holding(one.id) for one in there if one.id not in self.broken}
+
+    def _holding(self, node):
+        numbers = sorted(self.journals.get(node, ()))
+        return Holding(journals=tuple(Journal(number, "system", node, node) for number in numbers))
+
+    def _start(self, site):
+        self.journals.setdefault(site.node, set()).add(follower_number(site.follower))
+
+    async def nodes(self):
+        return nodes.live_nodes()
+
+    async def start_followers(self, sites):
+        pass
+
+    async def survey(self, sites, *, spare, scope):
+        return survey.followers_of(sites, SETTINGS, self._start, spare=spare, scope=scope)
+
+    def wait(self, seconds=0.0):
+        async def run():
+            await self.surveyor.look()
+            for _ in range(int(seconds / 10)):
+                self.now += 10
+                await self.surveyor.look()
+
+        asyncio.run(run())
+
+    def add(self, name, region="enam", **traits):
+        self.alive[name] = Node(name, region, **traits)
+        self.wait()
+
+    def lose(self, *names):
+        for name in names:
+            del self.alive[name]
+        self.wait()
+
+    def drain(self, name):
+        self.alive[name] = msgspec.structs.replace(self.alive[name], draining=True)
+        self.wait()
+
+    @property
+    def followers(self):
+        return Counter(site.node for site in asyncio.run(self.surveyor.available()))
+
+
+def choices(**options):
+    found = scheduling.on_held_nodes(**options)
+    selectors = [one["label_selector"][nodes.NODE_LABEL] for one in (found, *found["fallback_strategy"])]
+    return [set(re.fullmatch(r"in\((.+)\)", one)[1].split(",")) for one in selectors]
+
+
+def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD])
+    cluster.add("task")
+    cluster.add("later")
+    cluster.lose("later")
+    cluster.wait(10 * SPARE_SECONDS)
+    assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
+    assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
+    assert [one.id for one in asyncio.run(cluster.surveyor.nodes())] == ["head"]
+    assert [one.id for one in scheduling.storage_nodes()] == ["head"]
+
+
+def test_worker_without_raylite_is_no_problem_and_is_soon_left_alone(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD, Node("gpu", "enam", gpu=True)], broken={"gpu"})
+    cluster.wait(60 * SPARE_SECONDS)
+    assert (cluster.failed, cluster.surveyor.problems) == ({}, ())
+    assert cluster.tasks["gpu"] < 9
+
+
+def test_labelled_node_is_taken_once_its_disk_works(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD], broken={"new"})
+    cluster.add("new", storage=True)
+    cluster.wait(10 * SPARE_SECONDS)
+    assert "no raylite here" in cluster.surveyor.problems[0]
+    cluster.broken.clear()
+    cluster.wait(SPARE_SECONDS)
+    assert (cluster.followers, cluster.surveyor.problems) == ({"head": 5, "new": 1}, ())
+
+
+def test_start_by_a_program_leaves_autoscaled_workers_until_a_rebalance(monkeypatch):
+    with pytest.warns(RuntimeWarning, match="raylite rebalance"):
+        cluster = Cluster(monkeypatch, [HEAD, *workers(6, autoscaled=True)], take_autoscaled=False)
+    assert cluster.followers == {"head": 5}
+    assert len(asyncio.run(cluster.surveyor.take_nodes())) == 4
+    assert (len(cluster.followers), cluster.plan.goal.count) == (5, 5)
+
+
+def test_lost_node_is_replaced_at_once_by_one_that_works(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(8))
+    cluster.broken.add("w5")
+    cluster.lose("w0")
+    assert set(cluster.followers) == {"w1", "w2", "w3", "w4", "w6"}
+
+
+def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(3))
+    cluster.lose("w0")
+    cluster.wait(2 * SPARE_SECONDS)
+    assert cluster.followers.total() == 5
+    cluster.restart_registry()
+    assert cluster.followers.total() == 5
+    cluster.add("replacement", autoscaled=True)
+    cluster.add("task", autoscaled=True)
+    assert set(cluster.followers) == {"w1", "w2", "replacement"}
+
+
+def test_loss_of_all_labelled_nodes_does_not_open_the_others(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage=True)])
+    cluster.lose("w0", "w1")
+    cluster.wait(2 * SPARE_SECONDS)
+    assert not cluster.followers
+    with pytest.raises(Unreachable, match=STORAGE_LABEL):
+        choices()
+
+
+def test_journal_keeps_its_follower_whatever_the_labels(monkeypatch):
+    old = [Node("a", "enam", storage=False), Node("b", "enam", spot=True), Node("c", "enam", gpu=True)]
+    cluster = Cluster(monkeypatch, [HEAD, *old], journals={"head": {0, 1}, "a": {2}, "b": {3}, "c": {4}})
+    cluster.journals["d"] = {5}
+    cluster.add("d", storage=False)
+    assert cluster.followers == {"head": 2, "a": 1, "b": 1, "c": 1, "d": 1}
+    assert set.union(*choices()) == {"head"}
+
+
+def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD, *workers(2)])
+    tasks = cluster.tasks["w0"]
+    cluster.drain("w0")
+    assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
+    assert cluster.surveyor.draining == {"w0"}
+    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.present())}
+    assert choices(node="w0") == [{"w1"}, {"w1"}, {"w1", "head"}]
+
+
+def test_only_node_keeps_working_while_it_drains(monkeypatch):
+    cluster = Cluster(monkeypatch, [HEAD])
+    cluster.drain("head")
+    assert (cluster.followers, cluster.surveyor.draining) == ({"head": 5}, set())
+    cluster.add("new")
+    assert (cluster.followers, cluster.surveyor.draining) == ({"new": 5}, {"head"})
+
+
+def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(5))
+    cluster.drain("w0")
+    cluster.add("other")
+    cluster.journals["again"] = cluster.journals["w0"]
+    cluster.add("again")
+    cluster.lose("w0")
+    cluster.wait(SPARE_SECONDS)
+    assert cluster.followers["again"] == 1
+
+
+def test_substitute_and_named_region_take_a_node(monkeypatch):
+    cluster = Cluster(monkeypatch, workers(7))
+    members = [site.follower for site in cluster.first]
+    enlistment = Enlistment(None, cluster.surveyor, Regions())
+    for _ in range(2):
+        assert asyncio.run(enlistment.substitute("id", "enam", members[1:], members[:1])) == "follower:5"
+    cluster.add("far", "weur", autoscaled=True)
+    assert asyncio.run(cluster.surveyor.regions()) == ("enam",)
+    asyncio.run(cluster.surveyor.cover(("", "weur", "apac")))
+    assert asyncio.run(cluster.surveyor.regions(cached=True)) == ("enam", "weur")
+    assert len(cluster.followers) == 7
+
+
+def test_ray_restarts_an_actor_on_its_node_or_else_on_a_held_one(monkeypatch):
+    Cluster(monkeypatch, workers(7))
+    first, *rest = choices()
+    assert len(first) == 1
+    assert rest == [{"w0", "w1", "w2", "w3", "w4"}]
+    assert choices(node="w3")[0] == {"w3"}
+
+
+def test_start_without_a_usable_node_names_the_label(monkeypatch):
+    with pytest.raises(Unreachable, match=STORAGE_LABEL):
+        Cluster(monkeypatch, [Node("head", "enam", head=True, storage=False)])
+
+
+@pytest.mark.parametrize(
+    ("labels", "resources", "traits"),
+    [
+        ({}, {"CPU": 1.0, "GPU": 0.0}, {}),
+        ({STORAGE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
+        ({STORAGE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
+        ({"ray.io/market-type": "spot", "ray.io/node-group": "w"}, {}, {"spot": True, "autoscaled": True}),
+        ({"ray.io/node-group": "h"}, {"node:__internal_head__": 1.0}, {"head": True}),
+    ],
+)
+def test_node_is_read_from_rays_record(labels, resources, traits):
+    record = {"NodeID": "a", "NodeManagerAddress": "10.0.0.1", "Labels": labels, "Resources": resources}
+    assert nodes.node_from(record) == Node("a", "local", address="10.0.0.1", **traits)
+    assert nodes.node_from(record, {"a"}).draining
