@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeVar
 
 import cloudpickle
@@ -21,7 +20,7 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, drain_requests, ray_node, ray_private
+from raylite.actors.cluster import compatibility, drain_requests, processes, ray_node, ray_private
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.service import node_directory
 from raylite.policies import limits
@@ -227,15 +226,13 @@ def _call(_work: object) -> None:
 def run_in_new_worker() -> bool:
     """Runs a task on this node in a worker that ends with it; whether that was started for it. Blocks."""
     here = NodeAffinitySchedulingStrategy(own_node(), soft=False)
-    task = _task(_started, max_calls=1, scheduling_strategy=here)
-    asked = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
-    started: int = ray.get(task.remote(), timeout=limits.NODE_SECONDS)
-    return started >= asked
+    task = _task(_own_pid, max_calls=1, scheduling_strategy=here)
+    earlier = processes.ids()
+    return ray.get(task.remote(), timeout=limits.NODE_SECONDS) not in earlier
 
 
-def _started() -> int:
-    """When this process was started: clock ticks on the clock that `CLOCK_BOOTTIME` is."""
-    return int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+def _own_pid() -> int:
+    return os.getpid()
 
 
 class _Turn:
