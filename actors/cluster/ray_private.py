@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
+from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 from raylite.policies.system import NAMESPACE
 
@@ -146,6 +147,13 @@ def gcs_storage() -> str:
 
 def _accessor() -> Any:
     return _module("ray._private.state").state._connect_and_get_accessor()
+
+
+def node_types() -> dict[str, str]:
+    """Return the autoscaler's node type of each node, which is "" for a node that the autoscaler did not start."""
+    client = _module("ray._private.worker").global_worker.gcs_client
+    found = client.get_all_node_info(timeout=limits.CALL_SECONDS)
+    return {one.node_id.hex(): one.node_type_name for one in found.values()}
 
 
 def draining_nodes() -> dict[str, int]:

@@ -246,6 +246,7 @@ def start_system(
     retention_seconds: float = 0.0,
     patience: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
+    take_autoscaled: bool = False,
 ) -> Settings:
     """Starts every actor of the system in `directory`, which it founds if there is none; waits until it is open.
 
@@ -253,7 +254,7 @@ def start_system(
     node; empty: the nodes' labels are the regions; cold: see `cold_address`; retention_seconds: see
     `DataDirectory.retention`; overrides: see `DataDirectory.update_config`; patience: seconds for which it is asked
     again whether the registry is open. Raises `Unreachable` if that does not open in time, `ForeignDirectory` if a
-    disk has another system's files, `Corrupt` if two have one follower's.
+    disk has another system's files, `Corrupt` if two have one follower's. See `survey.at_start` for `take_autoscaled`.
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
     if nodes.recall() is None:  # an earlier start was cut, perhaps that of another directory's system
@@ -272,21 +273,23 @@ def start_system(
     )  # fmt: skip
     members = directory.registry_members()
     # Before the registry has members followers that are away hold nothing: an earlier start was cut.
-    sites = survey.place(there, held, (), virtual, spare=members is None)
-    others = [] if virtual else there
+    sites, goal = survey.at_start(
+        there, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
+    )
+    others = [] if virtual else [node for node in there if any(site.node == node.id for site in sites)]
     # A later start goes on without some disks.
     least = len(others) if members is None else (len(others) + 1) // 2
     _keep(others, directory, record, members, survey.next_number(held, sites), least)
     preflight.check_nodes([one for one in there if one.id in {site.node for site in sites}], settings)
     started = {site.follower: handles.start_follower(site, settings) for site in sites}
-    routing = handles.start_routing()
+    routing = handles.start_routing(sites=sites)
     ray_actors.answered([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
             recovery.take_over(record, address)
         members = _join_registry(others, directory, record, settings, sites, started)
     _found_registry(record, members, started)
-    plan = RegistryPlan(record, members, sites, settings)
+    plan = RegistryPlan(record, members, sites, settings, goal)
     nodes.remember(plan)
     registry = handles.start_registry(plan)
     _wait_until_open(registry, patience + 2 * extra_takeover_seconds(settings.config))
@@ -335,6 +338,7 @@ def recover_system(
         cold=cold,
         retention_seconds=retention_seconds,
         patience=limits.RECOVERY_SECONDS,
+        take_autoscaled=True,
     )
 
 
@@ -399,11 +403,11 @@ def disks_of(
     """The nodes that say what is on their disks, and what that is; with virtual regions, this node alone.
 
     Raises `Unreachable` if a disk fails or a node says nothing, and nothing is known of a system, or `all_of_them` are
-    needed. Raises `UnsupportedVersion` if any node has another version of raylite, or data of an unknown format.
+    needed. Raises `UnsupportedVersion` if a usable node has another version of raylite, or data of an unknown format.
     """
     own = directory.holding()
-    alive, failed = nodes.live_nodes(), dict[str, str]()
-    held = nodes.holdings(alive, str(directory.path), failed, fatal=(UnsupportedVersion,))
+    failed: dict[str, str] = {}
+    alive, held = survey.scan_at_start(str(directory.path), failed)
     if virtual:
         return [Node(nodes.own_node(), virtual[0])], {nodes.own_node(): own}
     is_new = all(one.members is None for one in (own, *held.values()))

@@ -140,6 +140,7 @@ def up(
                 hibernate_seconds=seconds,
                 retention_seconds=kept,
                 overrides=overrides,
+                take_autoscaled=True,
             )
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.problems(settings) if "RAY_ADDRESS" in os.environ else []

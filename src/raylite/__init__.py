@@ -47,6 +47,7 @@ from raylite.router.client import exit_order as _exit_order  # noqa: F401 - it t
 
 if TYPE_CHECKING:
     from raylite.policies.config import Config
+    from raylite.policies.node_report import HeldNode, NodeReport
     from raylite.policies.status import Restored, TimeSpan, Verified
     from raylite.router.client.api import (
         connect,
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     )
     from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.held_nodes import held_nodes
     from raylite.router.client.live_queries import AsyncLiveQuery, LiveQuery, LiveResult
     from raylite.router.client.records import Record
     from raylite.router.client.results import Meta, Result, Timings
@@ -75,6 +77,7 @@ if TYPE_CHECKING:
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
     "policies.config": ("Config",),
+    "policies.node_report": ("HeldNode", "NodeReport"),
     "policies.status": ("Restored", "TimeSpan", "Verified"),
     "router.client.api": (
         "connect",
@@ -88,6 +91,7 @@ _LAZY: Final = {
     ),
     "router.client.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "router.client.held_nodes": ("held_nodes",),
     "router.client.live_queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
     "router.client.records": ("Record",),
     "router.client.results": ("Meta", "Result", "Timings"),
@@ -127,6 +131,7 @@ __all__ = [
     "Exported",
     "ForeignDirectory",
     "FunctionError",
+    "HeldNode",
     "ImportedFile",
     "Interrupted",
     "Invalid",
@@ -139,6 +144,7 @@ __all__ = [
     "Meta",
     "NoQuorum",
     "NoReply",
+    "NodeReport",
     "NotAllowed",
     "NotPrimary",
     "OutcomeNotKept",
@@ -171,6 +177,7 @@ __all__ = [
     "connect_async",
     "delete_database",
     "errors",
+    "held_nodes",
     "init",
     "list_databases",
     "local",
