@@ -344,6 +344,7 @@ class Registry(TokenMethods, PrimaryMethods):
         database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
+        await self._surveyor.cover((location_hint, *Replication.parse(replication).regions))
         regions = await self._surveyor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
             regions = await self._surveyor.regions()
@@ -399,6 +400,7 @@ class Registry(TokenMethods, PrimaryMethods):
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
         """Set where a database has replicas. See `DatabaseEntry`. Raises `DatabaseNotFound` or `InvalidName`."""
         await self.ready()
+        await self._surveyor.cover(Replication.parse(replication).regions)
         replicas = Replication.parse(replication).wanted(await self._surveyor.regions())
         async with self._databases.locked(name):
             entry = await self._databases.get(name)
@@ -563,6 +565,11 @@ class Registry(TokenMethods, PrimaryMethods):
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
+
+    async def take_nodes(self) -> list[str]:
+        """Take all the nodes that fault tolerance and the regions can use. Return the new followers."""
+        await self.ready()
+        return await self._surveyor.take_nodes()
 
     async def crowded(self) -> dict[str, tuple[str, ...]]:
         """Return by database name the followers that should move to less used nodes. See `placement.crowded`."""

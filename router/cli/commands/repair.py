@@ -176,6 +176,9 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
 def rebalance(data_dir: Path | None, as_json: bool) -> None:
     """Spread each database's followers over the nodes.
 
+    The command first takes more nodes, until raylite holds five nodes and one in each region. Ray's autoscaler does not
+    remove those nodes. See docs/operations/nodes.md.
+
     raylite does not move a database's five durability followers when new nodes join the cluster. A database that was
     created on a one-node cluster therefore keeps all its followers on that node until you run this command. Writes
     continue while the followers are moved.
