@@ -42,7 +42,11 @@ class CataloguePrimary(Primary):
     ) -> None:
         # The limits on users' queries do not apply. The lease must match the followers', and the heap is per process.
         given = settings.config
-        own = Config(lease_seconds=given.lease_seconds, sqlite_heap_bytes=given.sqlite_heap_bytes)
+        own = Config(
+            lease_seconds=given.lease_seconds,
+            sqlite_heap_bytes=given.sqlite_heap_bytes,
+            actor_ports=given.actor_ports,
+        )
         super().__init__(config, msgspec.structs.replace(settings, config=own), around)
         self._registry, self._opened, self._registry_problems = registrar, opened, problems
 

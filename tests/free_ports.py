@@ -1,0 +1,18 @@
+"""Finds consecutive free ports for tests of `actor_ports`."""
+
+import random
+import socket
+
+
+def free_range(count):
+    """Return free loopback ports, below those that the system assigns to outgoing connections."""
+    for _ in range(100):
+        first = random.SystemRandom().randrange(20_000, 32_000)
+        try:
+            for port in range(first, first + count):
+                with socket.socket() as probe:
+                    probe.bind(("127.0.0.1", port))
+        except OSError:
+            continue
+        return range(first, first + count)
+    raise AssertionError(f"there are no {count} consecutive free ports")
