@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
 from tests.simulation.system.system import Driver, System
+from tests.simulation.system.watcher import Watcher
 from tests.simulation.system.workload import (
     Ledger,
     Traveller,
@@ -88,6 +89,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
     ledgers = [Ledger("shop")] + [Ledger("stock")] * ("two databases" in steps)
     tenants = [Ledger(f"tenant-{number}") for number in range(8)] if "full hosts" in steps else []
     numbers = count(1)
+    watcher = Watcher(system, ledgers[0], calm=calm)
 
     async with asyncio.TaskGroup() as group:
 
@@ -138,6 +140,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
 
     faults.end()
     await _until_well(system, ledgers)
+    await watcher.finish()
     await _check_tenants(system, tenants)
     if worn:
         await _wear_out(system)
