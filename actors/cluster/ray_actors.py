@@ -24,7 +24,6 @@ from ray.exceptions import GetTimeoutError, RayError
 from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster.nodes import NO_REGION, NODE_LABEL, REGION_LABEL, incompatible_nodes, live_nodes
 from raylite.actors.executor import to_daemon_thread
 from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
@@ -33,7 +32,7 @@ from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.limits import SPARE_PROCESS_SECONDS
 from raylite.policies.metrics import METRICS
 from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.system import NAMESPACE, Settings
+from raylite.policies.system import NAMESPACE
 from raylite.policies.transfer import TransferReply, TransferRequest
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -227,63 +226,6 @@ def forwarder(service: type) -> type:
 def on_node(node: str) -> dict[str, Any]:
     """On that node, and on no other."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
-
-
-def off_node(avoid: str) -> dict[str, Any]:
-    """Anywhere; not on the node `avoid`, unless that is "" or there is no other."""
-    return _selected([_other_than(avoid), {}] if avoid else [])
-
-
-def in_region(region: str, settings: Settings, avoid: str, *, strictly: bool) -> dict[str, Any]:
-    """In that region if it has a node; virtual regions share theirs. avoid: see `Cluster.start_primary`. Blocks."""
-    if settings.virtual:
-        return {}
-    here: dict[str, str] = {REGION_LABEL: region}
-    if region == NO_REGION:
-        labels = sorted({node.region for node in live_nodes()} - {NO_REGION})
-        here = {REGION_LABEL: f"!in({','.join(labels)})"} if labels else {}
-    if not avoid:
-        return _selected([here, {}])
-    elsewhere = _other_than(avoid)
-    return _selected([here | elsewhere, elsewhere if strictly else here, {}])
-
-
-def preferring(node: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Put one node ahead of the choices from `in_region`."""
-    if not node:
-        return options
-    choices = (options, *options.get("fallback_strategy", ()))
-    return _selected([{NODE_LABEL: node}, *(one.get("label_selector", {}) for one in choices)])
-
-
-def on_compatible_nodes(options: dict[str, Any]) -> dict[str, Any]:
-    """Narrow the options from `off_node` or `in_region` to nodes with this version of raylite. Blocks."""
-    excluded = incompatible_nodes()
-    if not excluded:
-        return options
-
-    def narrowed(selector: dict[str, str]) -> dict[str, str]:
-        if not selector.get(NODE_LABEL, "!").startswith("!"):  # it names a node on which raylite runs already
-            return selector
-        avoided = [selector[NODE_LABEL].removeprefix("!")] if NODE_LABEL in selector else []
-        return selector | {NODE_LABEL: f"!in({','.join([*excluded, *avoided])})"}
-
-    choices = (options, *options.get("fallback_strategy", ()))
-    return _selected([narrowed(one.get("label_selector", {})) for one in choices])
-
-
-def _other_than(node: str) -> dict[str, str]:
-    return {NODE_LABEL: f"!{node}"}
-
-
-def _selected(wishes: Sequence[dict[str, str]]) -> dict[str, Any]:
-    """The first of these label selectors that some node meets; an actor for which there is none would wait for ever."""
-    if not wishes:
-        return {}
-    return {
-        "label_selector": wishes[0],
-        "fallback_strategy": [{"label_selector": wish} for wish in wishes[1:]],
-    }
 
 
 _ATTEMPTS = 2

@@ -23,6 +23,7 @@ from raylite.policies.status import ActorStatus, UnderWay
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.insights import Insight
+from raylite.router.cli.node_lines import node_lines
 from raylite.router.cli.output import in_words, label, print_json, table
 from raylite.router.cli.progress import console
 from raylite.router.cli.session import SystemStatus
@@ -166,6 +167,8 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         console.print(f"Databases in hosts (not listed above): {found.hosted:,}")
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}")
+    for line in node_lines(found.nodes):
+        console.print(line)
     for drain in found.drains:
         console.print(Text(f"Node {drain.node[:8]} is {printable(drain.summary)}"))
     if found.settings:

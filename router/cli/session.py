@@ -24,6 +24,7 @@ from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.node_report import NodeReport
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.replication import Replication
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
@@ -35,6 +36,7 @@ from raylite.router.client.admin import statuses_of
 from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.followers import rebalance, recover, replace_follower
+from raylite.router.client.held_nodes import node_report
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
@@ -58,6 +60,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     guests: dict[str, list[ActorStatus]] = {}
     starting: tuple[str, ...] = ()
     drains: tuple[DrainStatus, ...] = ()
+    nodes: NodeReport = NodeReport()
 
     @property
     def databases(self) -> int:
@@ -269,6 +272,7 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
+            nodes=await asyncio.to_thread(node_report),
             starting=_starting(missing, homes),
             drains=overview.drains,
         )
