@@ -15,7 +15,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from raylite.actors import log
-from raylite.actors.cluster import gateways, nodes
+from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import Listen
 from raylite.actors.cluster.ray_actors import asked
 from raylite.actors.service import node_directory
@@ -136,7 +136,7 @@ def _bound(listen: Listen) -> socket.socket:
 
 
 async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
-    """The URLs of gateways that listen so, on this node or on every node that lives now; started where there is none.
+    """The URLs of gateways that listen so, on this node or on every live storage node; started where there is none.
 
     listen: its region may be "": then it is each node's own. Raises `NotAllowed` for an address that others reach
     without any token, or where a gateway listens otherwise, and `Unreachable` if one cannot listen.
@@ -149,10 +149,8 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
         await check_region(settings, listen.region)
-    return [
-        await gateways.start(Gateway, node.id, _on(node, listen, settings), settings)
-        for node in await _nodes(every_node=every_node)
-    ]
+    chosen = await asked(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
+    return [await gateways.start(Gateway, node.id, _on(node, listen, settings), settings) for node in chosen]
 
 
 async def stop(port: int, *, every_node: bool = False) -> list[str]:
