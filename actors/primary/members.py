@@ -14,6 +14,7 @@ from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
+from raylite.actors.core.primary import Phase
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.machine import boottime
@@ -113,7 +114,7 @@ class Replacing:
 
     def _names(self) -> set[str]:
         leader = self._relay.core.leader
-        if leader is None:
+        if leader is None or self._relay.core.phase is Phase.OVER:
             raise NotPrimary(self._relay.core.name, self._relay.core.epoch)
         return {one.follower for one in leader.members.everyone}
 
