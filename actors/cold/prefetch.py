@@ -1,0 +1,40 @@
+"""Downloads a database to a node before its primary moves there, so that the move pauses queries only briefly."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from raylite.actors.cold import pools
+from raylite.actors.cold.access import Access, Worker
+from raylite.actors.cold.boot import advance
+from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.generation import Generation
+from raylite.policies.system import Settings
+
+
+async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
+    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold storage.
+
+    The file is only a cache: the primary that finds it checks it against the followers' log.
+
+    Raises:
+        Unreachable: Another process uses the directory, or cold storage does not respond.
+        StorageFull: The disk has no room for the database.
+    """
+    if not settings.cold:
+        return
+    access = Access(settings, database_id)
+
+    def download() -> None:
+        directory = Directory.claim(path, 0)
+        try:
+            advance(access.archive(), Generation.begin(directory, database_id))
+        finally:
+            directory.release()
+
+    try:
+        await Worker(access, pools.restores()).work(download)
+    except asyncio.CancelledError:
+        access.fence()
+        raise
