@@ -1,31 +1,43 @@
-"""The nodes for which a drain was requested with `raylite drain`.
+"""The nodes for which a drain was requested, with `raylite drain` or by the registry after Ray's drain notice.
 
 Ray's key-value store holds the requests, so every process sees them and they outlive the registry. A request names a
-node id, and therefore ends when that Ray node stops. All functions block.
+node id, so it does not apply to a node that has restarted. All functions block.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from ray.experimental import internal_kv as _kv
+import ray as _ray
 
-from raylite.policies.system import NAMESPACE
+from raylite.actors.cluster import ray_private
+from raylite.policies.draining import NodeNames
 
-kv: Any = _kv
+ray: Any = _ray  # Ray leaves parts of its API untyped
 _PREFIX: Final = b"draining-node:"
 
 
 def requested() -> set[str]:
     """Return the ids of the nodes with a request. Some of them may be dead."""
-    keys: list[bytes] = kv._internal_kv_list(_PREFIX, namespace=NAMESPACE.encode())
-    return {key.removeprefix(_PREFIX).decode() for key in keys}
+    return {key.removeprefix(_PREFIX).decode() for key in ray_private.kv_keys(_PREFIX)}
 
 
 def set_requested(node: str, is_requested: bool) -> None:
     """Record or withdraw the request for a node."""
-    key = _PREFIX + node.encode()
     if is_requested:
-        kv._internal_kv_put(key, b"1", overwrite=True, namespace=NAMESPACE.encode())
+        ray_private.kv_put(_PREFIX + node.encode(), b"1")
     else:
-        kv._internal_kv_del(key, namespace=NAMESPACE.encode())
+        ray_private.kv_delete(_PREFIX + node.encode())
+
+
+def node_names() -> list[NodeNames]:
+    """Return the names of all nodes that Ray remembers."""
+    return [
+        NodeNames(one["NodeID"], one["NodeManagerAddress"], one["NodeManagerHostname"], one["Alive"])
+        for one in ray.nodes()
+    ]
+
+
+def draining() -> dict[str, bool]:
+    """See `Cluster.draining`."""
+    return dict.fromkeys(sorted(requested()), False) | dict.fromkeys(ray_private.draining_nodes(), True)

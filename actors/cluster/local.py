@@ -332,6 +332,9 @@ class _Cluster(RayCluster):
     async def nodes(self) -> list[Node]:
         return [Node(HERE, HERE)]
 
+    async def draining(self) -> Mapping[str, bool]:
+        return {}
+
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Nobody can end them."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -98,6 +98,11 @@ class FollowerAudit:
         """Add the members of a database that the audit may not have seen yet to `holder_sets`."""
         if members is not None:
             self._this_pass.add(frozenset(followers_of(members)))
+
+    def forget(self, followers: Collection[str]) -> None:
+        """Remove the sets with followers that are members of no database any more."""
+        self._last_pass = {one for one in self._last_pass if one.isdisjoint(followers)}
+        self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
 
     async def run(self) -> None:
         """Take a census, and then audit until cancelled."""

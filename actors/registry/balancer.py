@@ -59,8 +59,8 @@ class Balancer:
         self._busy.observe(report.busy, boottime())
         if self._busy.candidates(boottime()):
             self._due.set()
-        if report.stuck and not host.is_retiring:
-            host.is_retiring = True
+        if report.stuck and not host.is_stuck:
+            host.is_stuck = True
             self._hold(self._retire(host, report.stuck))
 
     async def run(self) -> None:
@@ -86,7 +86,7 @@ class Balancer:
         log.note(log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped"))
         with contextlib.suppress(Error):  # the next report starts another attempt
             await self._moves.retire(host, stuck)
-        host.is_retiring = False
+        host.is_stuck = False
 
     async def _enforce(self, name: str) -> None:
         del self._to_check[name]

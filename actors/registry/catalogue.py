@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 import msgspec
 
@@ -186,6 +186,19 @@ class Catalogue:
         assert isinstance(count, int), "the table is STRICT"
         return count
 
+    async def with_members(self, followers: Collection[str], after: str, limit: int) -> list[DatabaseEntry]:
+        """As `page`, for the databases in which one of the followers is a member."""
+        condition, values = _having(followers)
+        select = f"{_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
+        return [_entry(row) for row in await self.run(select, after, *values, limit)]
+
+    async def count_with_members(self, followers: Collection[str]) -> int:
+        """Return the number of databases in which one of the followers is a member."""
+        condition, values = _having(followers)
+        ((count,),) = await self.run(f"SELECT count(*) FROM databases WHERE {condition}", *values)
+        assert isinstance(count, int), "a count is an integer"
+        return count
+
     async def extend_replicas(self, regions: Sequence[str]) -> None:
         """Add the regions to those databases that are not awake and whose replication includes them."""
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
@@ -309,6 +322,12 @@ class Catalogue:
 def _matching(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
     condition = _AWAKE if awake else "TRUE"
     return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
+
+
+def _having(followers: Collection[str]) -> tuple[str, list[bytes]]:
+    """An encoded name begins with its length, so `follower:1` does not match `follower:10`."""
+    names = [msgspec.msgpack.encode(one) for one in followers]
+    return " OR ".join(["instr(members, ?)"] * len(names)) or "FALSE", names
 
 
 def _encoded(members: Members | None) -> bytes | None:

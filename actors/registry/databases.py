@@ -44,6 +44,11 @@ class Databases:
         for entry in await self.catalogue.all(awake=True):
             self.awake.put(entry.name, entry)
 
+    @property
+    def is_changing(self) -> bool:
+        """Whether a task holds or awaits the lock of any database."""
+        return bool(self._locks)
+
     def active(self, name: str) -> DatabaseEntry | None:
         """Return the database if it is known to be active. This needs no lock."""
         entry = self.awake.by_name.get(name)

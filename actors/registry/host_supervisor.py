@@ -66,13 +66,15 @@ class HostSupervisor:
     Attributes:
         node: The node on which the host runs or should start, or "".
         capacity: The capacity in the host's last report, or 0.
-        is_retiring: Whether the host's process is about to be replaced, and takes no new guests.
+        busy: The busiest guests in the host's last report, with their queries per second.
+        is_stuck: Whether the host's process is about to be replaced, because a guest cannot be stopped.
         is_adopted: Whether the host has applied a complete list from this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostContext) -> None:
         self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
-        self.capacity, self.is_retiring, self.is_adopted = 0, False, False
+        self.capacity, self.is_stuck, self.is_adopted = 0, False, False
+        self.busy: tuple[tuple[str, float], ...] = ()
         self._cluster, self._awake = context.cluster, context.databases.awake
         self._responds = self._is_synced = False
         self._sync_request = 0
@@ -81,8 +83,32 @@ class HostSupervisor:
         self._relocate_after = 0.0
         self._patience = Patience()
         self._replacing = asyncio.Lock()
-        context.hold(self._supervise())
-        context.hold(self._synchronize())
+        self._is_stopped = asyncio.Event()
+        context.hold(self._run())
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the host runs on a node that raylite is leaving."""
+        return self.node in self._context.surveyor.draining
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether the host's process is about to end, and takes no new guests."""
+        return self.is_stuck or self.is_draining
+
+    async def _run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks = group.create_task(self._supervise()), group.create_task(self._synchronize())
+            await self._is_stopped.wait()
+            for task in tasks:
+                task.cancel()
+
+    async def stop(self) -> None:
+        """Kill the host, and stop supervising it. Raises an `Error`, and the supervision then continues."""
+        async with self._replacing:
+            await self._context.databases.catalogue.confirm()
+            await self._cluster.kill(self.name)
+            self._is_stopped.set()
 
     @property
     def load(self) -> HostLoad:
@@ -145,6 +171,10 @@ class HostSupervisor:
             host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
             self._take(await host.report(0.0, self._context.kept(self.name)))
 
+    async def locate(self) -> None:
+        """Ask Ray where the host runs. Raises an `Error`."""
+        self.node = (await self._cluster.whereabouts(self.name)).node or self.node
+
     async def replace(self, *, elsewhere: bool = False) -> None:
         """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
         async with self._replacing:
@@ -169,11 +199,11 @@ class HostSupervisor:
             self._take(report)
             with contextlib.suppress(Error):
                 if is_back or report.sync_request:
-                    self.node = (await self._cluster.whereabouts(self.name)).node or self.node
+                    await self.locate()
                 await self._check_followers(report)
 
     def _take(self, report: HostReport) -> None:
-        self.capacity, self._responds = report.capacity, True
+        self.capacity, self.busy, self._responds = report.capacity, report.busy, True
         if report.sync_request:
             self._sync_request = report.sync_request
             self._sync_due.set()

@@ -1,4 +1,4 @@
-"""Moves an active database between a host and dedicated actors, or out of a host that must be replaced.
+"""Moves an active database between a host and dedicated actors, out of a host that must end, or off a draining node.
 
 A move is an ordinary takeover, and the catalogue's commit decides it. If the registry dies before the commit, its
 successor stops the new primary. If it dies afterwards, the successor stops the old one.
@@ -12,12 +12,14 @@ from typing import Final
 
 import msgspec
 
+from raylite.actors.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.host_supervisor import HostSupervisor
 from raylite.actors.registry.hosts import Hosts
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.reconciler import Reconciler
+from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
@@ -26,6 +28,8 @@ from raylite.policies.system import database_of, primary_name
 
 DRAIN_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
+_SERVING_SECONDS: Final = 1.0
+"""Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _EVACUATION_SECONDS: Final = 30.0
 """Time that the guests of a retiring host have to move. The rest restart with the host."""
 _EVACUATED_AT_ONCE: Final = 16
@@ -42,7 +46,7 @@ class Moves:
         actor = primary_name(name)
         async with self._databases.locked(name):
             entry = self._databases.active(name)
-            if entry is None or not entry.host:
+            if entry is None or not entry.host or self._hosts[entry.host].is_draining:
                 return False
             try:
                 await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
@@ -82,7 +86,7 @@ class Moves:
         async def evacuate(actor: str) -> None:
             async with room:
                 with contextlib.suppress(Error):
-                    await self._evacuate(actor, host)
+                    await self.evacuate(actor, host, host.node)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVACUATION_SECONDS):
@@ -101,18 +105,52 @@ class Moves:
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
 
-    async def _evacuate(self, actor: str, source: HostSupervisor) -> None:
+    async def relocate(self, actor: str, source: str, node: str = "") -> None:
+        """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
+        name = database_of(actor)
+        async with self._databases.locked(name):
+            entry = self._databases.active(name)
+            if entry is None or entry.copies.get(actor) != "":  # the actor should not run at all
+                self._reconciler.suspect(name, (actor,))
+                await self._reconciler.reconcile(name)
+                return
+            if (await self._cluster.whereabouts(actor)).node != source:
+                return
+            if actor == primary_name(name):
+                await self._drain_within(entry, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._reconciler.relocate(entry, actor, source, node)
+        await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
+
+    async def next_node(self, actor: str, source: HostSupervisor) -> str:
+        """Return the node of a host that has room for a guest of `source`. Start such a host if necessary."""
+        async with (
+            self._databases.locked(database_of(actor)),
+            self._hosts.place(actor, source.region) as host,
+        ):
+            return self._hosts[host].node
+
+    async def evacuate(self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0) -> None:
+        """Move a guest out of a retiring host, preferably to `node`. See `_drain_within` for `seconds`."""
         name = database_of(actor)
         async with self._databases.locked(name):
             entry = self._databases.active(name)
             if entry is None or entry.hosts.get(actor) != source.name:
                 return
-            async with self._hosts.place(actor, source.region, source.node) as host:
+            async with self._hosts.place(actor, source.region, node) as host:
                 if actor == primary_name(name):
-                    with contextlib.suppress(Error):  # it moves anyway, because its process is about to end
-                        await self._drain(entry)
+                    await self._drain_within(entry, seconds)
                 await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
             await self._reconciler.reconcile(name)
+
+    async def _drain_within(self, entry: DatabaseEntry, seconds: float) -> None:
+        """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
+
+        Between two attempts the primary serves the queries that it has turned away.
+        """
+        until = boottime() + seconds
+        with contextlib.suppress(Error):
+            while not await self._drain(entry) and boottime() < until:  # noqa: ASYNC110 - the primary is remote
+                await asyncio.sleep(_SERVING_SECONDS)
 
     async def _drain(self, entry: DatabaseEntry) -> bool:
         seconds = DRAIN_SECONDS + limits.REGISTRY_SECONDS

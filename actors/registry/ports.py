@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -117,6 +117,22 @@ class Cluster(Protocol):
         """Store the catalogue's members where a starting registry looks first."""
         ...
 
+    async def draining(self) -> Mapping[str, bool]:
+        """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
+        ...
+
+    async def request_drain(self, node: str, is_requested: bool) -> None:
+        """Record or withdraw a request to drain a node. The record outlives the registry and the node."""
+        ...
+
+    async def gateways(self) -> Sequence[str]:
+        """Return the names of all HTTP gateways."""
+        ...
+
+    async def move_gateway(self, name: str, node: str) -> None:
+        """Stop a gateway once it has responded to its requests. If it needs a successor, start that on `node`."""
+        ...
+
     def directory(self, database_id: str, role: str) -> str:
         """Return the directory of a primary or replica, relative to its node's data directory."""
         ...
@@ -135,6 +151,10 @@ class Statuses(Protocol):
 
     async def report_lost(self, actor: str) -> None:
         """Report an unresponsive replica to the registry. Never raises."""
+        ...
+
+    async def replace_registry(self, node: str) -> None:
+        """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""
         ...
 
     async def keep_policy(self, policy: bytes) -> None:

@@ -142,6 +142,19 @@ class Reconciler:
         await self._cluster.start_primary(primary_config(entry, 2 * limits.START_SECONDS), node=node)
         run.is_started = True
 
+    async def relocate(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
+        """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
+        try:
+            if actor == primary_name(entry.name):
+                await self._stop(Run(actor, "", ""), gracefully=True)
+                await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
+            else:
+                await self._cluster.kill(actor)
+                await self._cluster.start_replica(entry, region_of(actor), avoid, strictly=True)
+        except BaseException:
+            self.restart(entry.name)
+            raise
+
     async def enlist(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them."""
         if entry.members is None:

@@ -64,6 +64,10 @@ class Routing:
         self._policy = policy
         self._subscriptions.notify_all(policy=True)
 
+    async def replace_registry(self, node: str) -> None:
+        """Move the registry off a draining node. An actor cannot start a successor that has its own name."""
+        await self._statuses.replace_registry(node)
+
     async def pid(self) -> int:
         """Return the id of the actor's process."""
         return os.getpid()

@@ -37,6 +37,10 @@ class Upkeep:
         self._is_open = True
         self._survey_due.set()
 
+    def survey_soon(self) -> None:
+        """Check the nodes and their followers without waiting for the next round."""
+        self._survey_due.set()
+
     def deleted(self) -> None:
         """Note that a database may have been deleted."""
         self._removal.due = True

@@ -62,7 +62,7 @@ async def _names(pattern: str) -> list[str]:
 async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
     """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
     await joined_settings()
-    return await _ask_registry(lambda registry: registry.page(pattern, after, limit, offset))
+    return await ask_registry(lambda registry: registry.page(pattern, after, limit, offset))
 
 
 async def create_database(
@@ -129,8 +129,8 @@ async def find_database(
 ) -> DatabaseEntry:
     """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
     if create:
-        return await _ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
-    return await _ask_registry(lambda registry: registry.lookup(name))
+        return await ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
+    return await ask_registry(lambda registry: registry.lookup(name))
 
 
 def check_str(value: object, what: str) -> None:
@@ -144,7 +144,7 @@ def registry_actor(seconds: float = limits.START_SECONDS) -> Registry:
     return rpc.remote(Registry, process.around.call, REGISTRY, seconds)
 
 
-async def _ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
+async def ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
     """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
     config = process.settings.config if process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.START_SECONDS)

@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import os
 import traceback
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -106,6 +107,7 @@ class Actor:
 class System:
     """Nodes, actors by name, and what stands for Ray. crashes: of processes that ended themselves, in words.
 
+    drains: the draining nodes, each with whether Ray drains it; stopped: the followers that the registry has ended.
     noted: what happened from outside, with its time, for whoever reads a failed seed.
     """
 
@@ -136,6 +138,8 @@ class System:
             config=config,
         )
         self.members = Members(())
+        self.drains: dict[str, bool] = {}
+        self.stopped: dict[str, Actor] = {}
         self.noted: list[str] = []
         self.crashes: list[str] = []
 
@@ -172,15 +176,14 @@ class System:
 
     # Actors
 
-    def start_follower(self, node: str) -> None:
-        name = follower_name(int(node.rpartition("-")[2]))
-        self.disks.setdefault(node, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
+    def start_follower(self, node: str, extra: str = "") -> None:
+        """Start a node's follower, or an extra one with this name. An extra one has a disk of its own."""
+        name, disk = extra or follower_name(int(node.rpartition("-")[2])), extra or node
+        self.disks.setdefault(disk, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
 
         def make(there: Node, around: Around) -> Follower:
             directory = os.path.join("followers", str(follower_number(name)))
-            return Follower(
-                name, there.region, directory, self.settings_on(there), around, self.disks[there.name]
-            )
+            return Follower(name, there.region, directory, self.settings_on(there), around, self.disks[disk])
 
         self.begin(name, make, self.nodes[node])
 
@@ -195,17 +198,22 @@ class System:
 
         self.begin(REGISTRY, make, self.somewhere("", avoid))
 
-    def start_routing(self) -> None:
-        self.begin(ROUTING, lambda node, around: Routing(around), self.somewhere(""))
+    def start_routing(self, avoid: str = "") -> None:
+        self.begin(ROUTING, lambda node, around: Routing(around), self.somewhere("", avoid))
 
     @property
     def sites(self) -> list[Site]:
         """Where followers run."""
         return [
             Site(name, actor.node.name, actor.node.region)
-            for name, actor in self.actors.items()
+            for name, actor in (self.actors | self.stopped).items()
             if name.startswith("follower:")
         ]
+
+    @property
+    def staying_sites(self) -> list[Site]:
+        """The sites on nodes that do not drain."""
+        return [site for site in self.sites if site.node not in self.drains]
 
     @property
     def guests(self) -> dict[str, tuple[Actor, Any]]:
@@ -245,9 +253,10 @@ class System:
 
     def somewhere(self, region: str, avoid: str = "", preferred: str = "") -> Node:
         """A node that is up: in that region if there is one, and not `avoid` if there is another."""
-        if preferred and self.nodes[preferred].up:
+        if preferred and self.nodes[preferred].up and preferred not in self.drains:
             return self.nodes[preferred]
         alive = [node for node in self.nodes.values() if node.up]
+        alive = [node for node in alive if node.name not in self.drains] or alive
         if not alive:
             raise Unreachable("Ray", "no node is up")
         chosen = [node for node in alive if node.region == region and node.name != avoid]
@@ -301,7 +310,7 @@ class System:
         process.kill()
         self.network.end(process, power=power)
         if process.name.startswith("follower:"):
-            disk = self.disks[process.node]
+            disk = self.disks.get(process.name) or self.disks[process.node]
             disk.lose_power() if power else disk.kill()
 
     def power_off(self, name: str) -> None:
@@ -418,6 +427,12 @@ class Around(RayStatuses):
     def crash(self, error: BaseException) -> None:
         self._system.crashed(self._process, error)
 
+    async def replace_registry(self, node: str) -> None:
+        registry = self._system.actors[REGISTRY]
+        if registry.node.name == node:
+            self._system.end(REGISTRY)
+            self._system.start_registry(node)
+
     async def keep_policy(self, policy: bytes) -> None:
         """There is none."""
 
@@ -479,6 +494,8 @@ class Beneath(RayCluster):
 
     async def kill(self, actor: str) -> None:
         await asyncio.sleep(self._system.network.latency())
+        if actor.startswith("follower:") and actor in self._system.actors:
+            self._system.stopped[actor] = self._system.actors[actor]
         self._system.end(actor)
 
     async def copies(self) -> Sequence[str]:
@@ -500,13 +517,35 @@ class Beneath(RayCluster):
 
     async def nodes(self) -> list[Named]:
         await asyncio.sleep(self._system.network.latency())
-        return [Named(node.name, node.region) for node in self._system.nodes.values() if node.up]
+        alive = (node for node in self._system.nodes.values() if node.up)
+        return [Named(node.name, node.region, draining=node.name in self._system.drains) for node in alive]
+
+    async def draining(self):
+        return dict(self._system.drains)
+
+    async def request_drain(self, node, is_requested):
+        await asyncio.sleep(self._system.network.latency())
+        if is_requested:
+            self._system.drains.setdefault(node, False)
+        else:
+            self._system.drains.pop(node, None)
+
+    async def gateways(self):
+        return []
 
     async def start_followers(self, sites: Sequence[Site]) -> None:
-        """They begin again by themselves."""
+        """Start those that the registry has stopped. Killed ones begin again by themselves."""
+        for site in sites:
+            if actor := self._system.stopped.pop(site.follower, None):
+                self._system.begin(actor.name, actor.make, actor.node)
 
     async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
-        return Survey(tuple(self._system.sites))
+        """Start extra followers only for those that drain, because a simulated node that is down returns."""
+        system = self._system
+        while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
+            used = Counter(site.node for site in staying)
+            system.start_follower(min(used, key=used.__getitem__), follower_name(len(system.sites)))
+        return Survey(tuple(system.sites))
 
     async def note_registry_members(self, members: Members) -> None:
         self._system.members = members
