@@ -11,6 +11,7 @@ from typing import Final
 from raylite.actors import log
 from raylite.actors.host.host import Host
 from raylite.actors.machine import boottime
+from raylite.actors.registry import restarts
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import FollowerCalls, Surveyor
 from raylite.actors.registry.patience import Patience
@@ -22,6 +23,7 @@ from raylite.policies.errors import Error
 from raylite.policies.host_placement import HostLoad
 from raylite.policies.hosting import Assignments, GuestConfig, HostReport
 from raylite.policies.quorum import majority
+from raylite.policies.restarts import Cause
 
 REPORT_SECONDS: Final = 1.0
 """Length of a long poll."""
@@ -187,6 +189,7 @@ class HostSupervisor:
     async def _replace_suspect(self, *, elsewhere: bool) -> None:
         """Replace a host that may only be slow."""
         await self.replace(elsewhere=elsewhere)
+        restarts.report(self.name, Cause.NODE_LOST if elsewhere else Cause.HUNG)
         self._patience.replaced(boottime())
 
     async def _supervise(self) -> None:

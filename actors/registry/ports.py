@@ -7,6 +7,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from raylite.actors.stream.hello import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.quorum import Members
@@ -147,6 +148,10 @@ class Statuses(Protocol):
 
     async def bookmarks(self, host: str, source: str, version: int) -> GuestBookmarks:
         """See `Host.bookmarks`. Raises `Unreachable`."""
+        ...
+
+    async def ask_endpoint(self, actor: str) -> Endpoint:
+        """Ask an actor once where it listens. Raises `Unreachable`."""
         ...
 
     async def report_lost(self, actor: str) -> None:

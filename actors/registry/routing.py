@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from raylite.actors.registry.health import HealthWatch
 from raylite.actors.registry.ports import Statuses
 from raylite.actors.registry.subscriptions import Subscriptions
+from raylite.actors.stream.hello import Endpoint
 from raylite.policies.catalogue import RouteEntry, RoutingTable
 from raylite.policies.routes import RouteChanges, copies_of
 
@@ -71,6 +72,10 @@ class Routing:
     async def pid(self) -> int:
         """Return the id of the actor's process."""
         return os.getpid()
+
+    async def endpoint_of(self, actor: str) -> Endpoint:
+        """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
+        return await self._statuses.ask_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
