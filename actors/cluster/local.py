@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from raylite.actors import machine
-from raylite.actors.cluster import data_format
+from raylite.actors.cluster import data_format, preflight
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cluster.locations import Locations
+from raylite.actors.cluster.restarts import Restarts
 from raylite.actors.cluster.system import cold_address
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
@@ -56,6 +57,7 @@ from raylite.policies.system import (
 
 HERE = "local"
 """The one node, and its region."""
+_LOOPBACK = "127.0.0.1"
 
 
 class LocalSystem:
@@ -67,6 +69,7 @@ class LocalSystem:
         self._arounds: dict[str, _Around] = {}
         self._services: dict[str, Any] = {}
         self._ending: set[asyncio.Task[None]] = set()
+        self._restarts = Restarts()
         self._is_stopping = False
         self._locations = Locations(self.call_process)
 
@@ -96,6 +99,7 @@ class LocalSystem:
             retention,
             self._directory.update_config(overrides),
         )
+        await asyncio.to_thread(preflight.check_process, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for number, name in enumerate(names):
             self._begin_follower(name, os.path.join("followers", str(number)), settings)
@@ -138,6 +142,7 @@ class LocalSystem:
     def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
         """Starts an actor unless there is one of that name."""
         if name not in self._services:
+            self._restarts.cancel(name)
             self._makers[name], self._arounds[name] = make, _Around(self, name)
             self._services[name] = make(self._arounds[name])
 
@@ -147,6 +152,7 @@ class LocalSystem:
 
     async def end(self, name: str) -> None:
         """Stop an actor, without a restart."""
+        self._restarts.cancel(name)
         if name in self._services:
             await self._fence(name).stop()
 
@@ -172,7 +178,7 @@ class LocalSystem:
     async def _restart(self, name: str, service: Any, make: Callable[[_Around], Any]) -> None:
         await service.stop()
         if not self._is_stopping:
-            self.begin(name, make)
+            self._restarts.schedule(name, lambda: self.begin(name, make))
 
     def _hold(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -230,6 +236,7 @@ class LocalSystem:
     async def stop(self) -> None:
         """Ends all actors: who asks others first, followers last. Another process may own the directory then."""
         self._is_stopping = True
+        self._restarts.cancel_all()
         for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
             await self.end(name)
         await asyncio.gather(*self._ending, return_exceptions=True)
@@ -248,7 +255,7 @@ class _Around(RayStatuses):
         return await self._system.call_process(actor, method, *arguments, seconds=seconds)
 
     def host(self) -> str:
-        return "127.0.0.1"
+        return _LOOPBACK
 
     async def keep_spare(self, mark: Path) -> None:
         """There are no processes to start."""
