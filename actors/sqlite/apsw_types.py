@@ -46,6 +46,7 @@ class Connection(Protocol):
 
     in_transaction: bool
     system_errno: int
+    authorizer: apsw.Authorizer | None
 
     def cursor(self) -> Cursor:
         """Return a new cursor."""
@@ -113,8 +114,12 @@ class Connection(Protocol):
         """Set the callback that authorizes a statement's actions during compilation."""
         ...
 
-    def set_commit_hook(self, callable: Callable[[], bool] | None) -> None:
-        """Set a callback that runs before each commit. Returning True rolls the transaction back."""
+    def set_commit_hook(self, callable: Callable[[], bool] | None, *, id: object = None) -> None:
+        """Set a callback that runs before each commit. Returning True rolls back. Each `id` has its own callback."""
+        ...
+
+    def preupdate_hook(self, callback: Callable[[apsw.PreUpdate], None] | None) -> None:
+        """Set a callback that runs before each change of a row."""
         ...
 
     def set_wal_hook(self, callable: Callable[[apsw.Connection, str, int], int] | None) -> None:

@@ -16,6 +16,7 @@ import apsw
 
 from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
+from raylite.policies import feed
 from raylite.policies.errors import NotAllowed
 
 
@@ -93,11 +94,13 @@ _INSIDE: Final = "A query can access only its own database. Connect to each data
 _NO_FILES: Final = "SQL cannot load code or access files on the server."
 _EXPORT: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
 _D1: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
+_FEED: Final = "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
 _TEMPORARY: Final = "Use an ordinary table or a WITH clause instead."
 
 _ALWAYS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
 )
+_WRITES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
 _SCHEMA: Final = frozenset(
     {
         apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_INDEX, apsw.SQLITE_CREATE_VIEW, apsw.SQLITE_CREATE_TRIGGER,
@@ -182,6 +185,9 @@ class Authorizer:
         if self.own:
             return apsw.SQLITE_OK
         self.asked = True
+        if first and first.lower().startswith(feed.PREFIX) and (refusal := self._judge_feed(action, first)):
+            self.refusal = refusal
+            return apsw.SQLITE_DENY
         if action in _ALWAYS and not (first and first.lower() == _OPTIMIZE):
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _LIKE:
@@ -215,6 +221,18 @@ class Authorizer:
             return None if may else _by_hand(action, first)
         if action in {apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH}:
             return self._attach(action, first)
+        return None
+
+    def _judge_feed(self, action: int, table: str) -> NotAllowed | None:
+        """Protect a table of the change feed. It holds deleted rows, which SQL over HTTP could not read otherwise."""
+        if self.vacuum:
+            return None
+        if action in _WRITES:
+            return NotAllowed(f"writing to the table {table}", _FEED)
+        if action == apsw.SQLITE_READ and self.d1:
+            return NotAllowed(
+                f"reading the table {table} over HTTP", "Use the change feed's endpoint instead."
+            )
         return None
 
     def _judge_like(self, value: str) -> int:

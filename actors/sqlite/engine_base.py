@@ -163,7 +163,11 @@ class EngineBase:
         connection = self._connection
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
         row_id = connection.last_insert_rowid() if self._trace.recalls is None else self._trace.last_row_id
-        self._counters = row_id, connection.changes(), connection.total_changes()
+        self._counters = row_id, *self._change_counts()
+
+    def _change_counts(self) -> tuple[int, int]:
+        """Return the values of `changes()` and `total_changes()`."""
+        return self._connection.changes(), self._connection.total_changes()
 
     def interrupt(self) -> None:
         """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""

@@ -13,6 +13,7 @@ from raylite.actors.sqlite.authorizer import (
     DEFAULTS,
     Authorizer,
 )
+from raylite.policies.query import Value
 
 _ATTEMPTS: Final = 3
 _MEMORY_PAUSE_SECONDS: Final = 0.05
@@ -35,6 +36,11 @@ _CACHEABLE: Final = frozenset(
 ) | {CALL_SAVEPOINT, CALL_RELEASE}
 
 
+def private(sql: str) -> str:
+    """Return a text of the statement that no user can send, so that `InternalSql.bound` may cache it."""
+    return f"{sql} -- {_SECRET}"
+
+
 class InternalSql:
     """Runs internal statements on one connection. It raises APSW's errors.
 
@@ -50,6 +56,14 @@ class InternalSql:
         self._authorizer.own = True
         try:
             return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE))
+        finally:
+            self._authorizer.own = False
+
+    def bound(self, sql: str, *params: Value) -> list[Row]:
+        """Run a statement with parameters and return its rows. It is cached if it comes from `private`."""
+        self._authorizer.own = True
+        try:
+            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_SECRET)))
         finally:
             self._authorizer.own = False
 

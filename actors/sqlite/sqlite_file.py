@@ -9,6 +9,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.connection import overwrite
+from raylite.actors.sqlite.feed_store import remove_feed
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.spool import translated
@@ -71,6 +72,7 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     add_functions(viewed(source))
     try:
         _judge(viewed(source))
+        remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
     except apsw.InterruptError:

@@ -12,9 +12,9 @@ import msgspec
 
 from raylite.actors.machine import boottime
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import CAUGHT, code_of
 from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.feed_engine import FeedEngine
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.spool import translated
@@ -35,7 +35,7 @@ _ORPHAN: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
 _REPLACE: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
-class TableEngine(Engine):
+class TableEngine(FeedEngine):
     """A writer that also loads rows into a table. Its SQL passes the same authorizer as any client's."""
 
     def load_table(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
@@ -46,8 +46,11 @@ class TableEngine(Engine):
         try:
             if refusal is not None:
                 raise refusal.with_traceback(None)
+            self._feed.refresh()
+            self._feed.start_transaction()
             self._internal.once(BEGIN)
             self._load_rows(load)
+            self._feed.flush()
             self._internal.once(COMMIT)
             self._commits.settle()
             load.size_after = self._size.bytes_now()
@@ -72,7 +75,9 @@ class TableEngine(Engine):
             chunks = self._staged_chunks(target.staged)
         if not self._select(_TABLE, target.table):
             columns = ", ".join(f"{_quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
-            self._select(f"CREATE TABLE {_quoted(target.table)} ({columns})")
+            create = f"CREATE TABLE {_quoted(target.table)} ({columns})"
+            with self._feed.watching(create):
+                self._select(create)
         self._postpone_foreign_keys(target.table)
         for encoded in chunks:
             load.check()

@@ -73,6 +73,7 @@ class Tracer:
         row: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
         writer_changes: The value of `changes()` on a reader.
+        last_changes: Returns the value of `changes()` on the writer.
         on_loop: Whether the next query blocks an event loop.
         split: Selects the rows of a read that its result keeps. A write is never split, because the outcome that is
             stored for its retries must be complete.
@@ -98,6 +99,7 @@ class Tracer:
         self.result_limits = ResultLimits(connection, self.deadline, config)
         self._cache = StatementCache(statements)
         self.writer_changes = 0
+        self.last_changes = connection.changes
         self._current: StatementRun | None = None
         self._scanned = 0
         self._patient_until = math.inf
@@ -183,7 +185,7 @@ class Tracer:
         self.deadline.check_import = check
 
     def skip(self, sql: str) -> None:
-        """Record a statement of an import that succeeded without being run by SQLite."""
+        """Record a statement that succeeded without being run by SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
         self._current, self._scanned = StatementRun(compiled, boottime(), self._connection.total_changes()), 0
         self.finish()
@@ -243,10 +245,7 @@ class Tracer:
             if self._reader:
                 self.forward = True
                 return False
-            if self._refusal is not None:
-                # The error is shared between queries, so its traceback must not retain this one.
-                raise self._refusal.with_traceback(None)
-            self.wrote = True
+            self.start_write()
             if is_vacuum(sql):
                 self._allow_vacuum()
         elif now > self._patient_until and not self.wrote:
@@ -261,6 +260,13 @@ class Tracer:
         authorizer.schema = authorizer.effects = authorizer.asked = False
         self.result_limits.add_columns(compiled)
         return True
+
+    def start_write(self) -> None:
+        """Record that the query writes, or raise its refusal."""
+        if self._refusal is not None:
+            # The error is shared between queries, so its traceback must not retain this one.
+            raise self._refusal.with_traceback(None)
+        self.wrote = True
 
     def take(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
@@ -404,7 +410,7 @@ class Tracer:
         current = self._current
         wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.done)
         if self.recalls is None or wrote or current is None or not _CHANGES.search(current.compiled.sql):
-            return self.writer_changes if self._reader else self._connection.changes()
+            return self.writer_changes if self._reader else self.last_changes()
         return self.recalls[1]
 
     def drop(self) -> None:

@@ -7,6 +7,7 @@ that is asked for. SQL is made from it here. So nobody's snapshot waits for a sl
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gzip
 import os
 import tempfile
@@ -15,9 +16,13 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+import apsw
 import msgspec
 
 from raylite.actors import machine
+from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.feed_store import remove_feed
 from raylite.actors.storage.files import write_all
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.transfers import Stop
@@ -72,6 +77,8 @@ class Exporter:
             actor, bookmark = await self._fetch(image)
             if kind is Kind.SQL:
                 await on_thread(partial(self._write, image, text, selection), self._stop)
+            else:
+                await on_thread(partial(_remove_feed, image), self._stop)
             ready = text if kind is Kind.SQL else image
             if compress:
                 await on_thread(partial(self._compress, ready, packed), self._stop)
@@ -168,6 +175,16 @@ def regular_target(path: Path) -> Path:
     if os.path.lexists(target) and not os.path.isfile(target):
         raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
     return target
+
+
+def _remove_feed(image: Path) -> None:
+    """Leave the change feed out of an export, as a SQL dump does. It holds rows that were deleted."""
+    try:
+        with contextlib.closing(apsw.Connection(str(image))) as connection:
+            connection.pragma("journal_mode", "OFF")
+            remove_feed(viewed(connection))
+    except apsw.Error as error:
+        raise translate(error, str(image)) from error
 
 
 def _make(path: Path) -> None:

@@ -1,0 +1,132 @@
+"""The stored format of the change feed, and its cursors (docs/internals/formats.md).
+
+The feed is a table in the database itself, so it shares the database's transactions, replication and backups. Its
+tables have SQLite's reserved prefix, which hides them from schema tools and keeps SQL from dropping or altering them.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import ChangeCursorError
+from raylite.policies.query import Value
+
+PREFIX: Final = "sqlite_raylite_"
+CHANGES_TABLE: Final = f"{PREFIX}changes"
+SETTINGS_TABLE: Final = f"{PREFIX}feed"
+ALTER_FEED: Final = "ALTER CHANGE FEED ?"
+"""The statement that changes the settings. The writer runs it instead of SQLite. Its parameter is an `Alteration`."""
+
+TRANSACTION_BYTES: Final = 8
+ROW_OVERHEAD_BYTES: Final = 32
+"""A row's position is that of the previous row, plus this number, plus the size of the row's body."""
+WHOLE_RECORD: Final = 0xFFFFFFFF
+"""The `count` of a cursor that follows all changes of its record."""
+
+_CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
+
+
+class Table(msgspec.Struct, frozen=True):
+    """The definition of a table. `types` are the declared types of `columns`, and `sql` is its CREATE statement."""
+
+    name: str
+    columns: list[str]
+    types: list[str]
+    primary_key: list[str]
+    sql: str
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """The content of the settings table, as JSON.
+
+    Attributes:
+        tables: The tables whose changes are recorded.
+        absent: The former names of recorded tables. A table that takes such a name is recorded too.
+        disabled: The tables that were recorded earlier, so that enabling one again leaves a gap.
+    """
+
+    tables: tuple[Table, ...] = ()
+    absent: tuple[str, ...] = ()
+    disabled: tuple[str, ...] = ()
+    keep_seconds: float = limits.FEED_KEEP_SECONDS
+    keep_bytes: int = limits.FEED_KEEP_BYTES
+
+
+class Alteration(msgspec.Struct, frozen=True):
+    """A change of the settings, as JSON. None leaves a limit as it is."""
+
+    enable: tuple[str, ...] = ()
+    disable: tuple[str, ...] = ()
+    keep_seconds: float | None = None
+    keep_bytes: int | None = None
+
+
+class ColumnsEntry(msgspec.Struct, array_like=True, tag=0):
+    """Names the table and the columns of the `RowEntry` items that follow in the same record."""
+
+    table: str
+    columns: list[str]
+
+
+class RowEntry(msgspec.Struct, array_like=True, tag=1, gc=False):
+    """A row before and after a change."""
+
+    old: tuple[Value, ...] | None
+    new: tuple[Value, ...] | None
+
+
+class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
+    """A table before and after the statement `sql`."""
+
+    old: Table | None
+    new: Table | None
+    sql: str
+
+
+class GapEntry(msgspec.Struct, array_like=True, tag=3):
+    """Says that a table was enabled again, so its changes since it was disabled are missing."""
+
+    table: str
+
+
+Entry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
+"""A record is a MessagePack array of these."""
+
+
+class Cursor(msgspec.Struct, frozen=True):
+    """A place in the feed. Within one history, the text of a later cursor sorts after that of an earlier one.
+
+    Attributes:
+        history: Identifies the database, as in its bookmarks.
+        position: The position of a record's last row.
+        count: How many changes of that record precede the cursor, or `WHOLE_RECORD`.
+        transaction: The random id of the record's transaction. A restore reuses positions, but never these ids.
+    """
+
+    history: bytes
+    position: int
+    count: int
+    transaction: bytes
+
+    @classmethod
+    def parse(cls, text: object) -> Cursor:
+        """Return the cursor with this text. Raise `ChangeCursorError` if it is not a cursor."""
+        match = _CURSOR.fullmatch(text) if isinstance(text, str) else None
+        if match is None:
+            raise ChangeCursorError(
+                str(text)[:80], "is malformed", "Pass the `cursor` of a change or a snapshot, unchanged."
+            )
+        history, position, count, transaction = match.groups()
+        return cls(bytes.fromhex(history), int(position, 16), int(count, 16), bytes.fromhex(transaction))
+
+    def __str__(self) -> str:
+        return f"{self.history.hex()}-{self.position:016x}-{self.count:08x}-{self.transaction.hex()}"
+
+
+def folded(name: str) -> bytes:
+    """Return a key under which two table names are equal if SQLite treats them as equal."""
+    return name.encode().lower()
