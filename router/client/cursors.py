@@ -139,9 +139,13 @@ class _Stream:
 
     def _used(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
         for row in batch:
-            if self._later is not None:
-                self._later.note_use()
+            self.note_use()
             yield row
+
+    def note_use(self) -> None:
+        """Internal: keep the cursor open, because the program is still reading a batch."""
+        if self._later is not None:
+            self._later.note_use()
 
 
 class RowStream(_Stream):
