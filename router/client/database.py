@@ -24,12 +24,13 @@ from raylite.policies.system import primary_name, replica_name
 from raylite.policies.transfer import Imported, Kind
 from raylite.router.client import loading
 from raylite.router.client.askers import Asker, PrimaryAsker
+from raylite.router.client.feed import AsyncFeed
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.parameters import Bindable, checked, seconds_of
 from raylite.router.client.results import Asked, Result, results_of
 from raylite.router.client.session_order import SessionAsker
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
-from raylite.router.client.statements import AsyncPast, AsyncQueries, AsyncStatement, batch_of
+from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
 from raylite.router.query.router import Router
 from raylite.router.tables.formats import export_format
 from raylite.router.tables.options import Loaded, ReadOptions
@@ -44,7 +45,7 @@ __all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 T = TypeVar("T")
 
 
-class AsyncDatabase(AsyncQueries):
+class AsyncDatabase(AsyncFeed):
     """The asyncio version of `Database`, created by `raylite.connect_async`.
 
     Use the handle, and every object that it creates, on one event loop at a time. Errors and pickling are the same as

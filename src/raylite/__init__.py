@@ -61,6 +61,10 @@ if TYPE_CHECKING:
     )
     from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.feed import FeedInfo
+    from raylite.router.client.feed_reader import Change
+    from raylite.router.client.feed_snapshot import AsyncSnapshot
+    from raylite.router.client.feed_streams import AsyncChanges, Changes
     from raylite.router.client.held_nodes import held_nodes
     from raylite.router.client.live_queries import AsyncLiveQuery, LiveQuery, LiveResult
     from raylite.router.client.records import Record
@@ -68,6 +72,7 @@ if TYPE_CHECKING:
     from raylite.router.client.sessions import AsyncSession, AsyncTransaction
     from raylite.router.client.statements import AsyncPast, AsyncStatement
     from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
+    from raylite.router.client.sync.feed import Snapshot
     from raylite.router.ray_data.query_all import query_all
     from raylite.router.ray_data.read_sql import read_sql
     from raylite.router.ray_data.write_dataset import write_dataset
@@ -93,6 +98,11 @@ _LAZY: Final = {
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
     "router.client.held_nodes": ("held_nodes",),
     "router.client.live_queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
+    "router.client.feed": ("FeedInfo",),
+    "router.client.feed_reader": ("Change",),
+    "router.client.feed_snapshot": ("AsyncSnapshot",),
+    "router.client.feed_streams": ("AsyncChanges", "Changes"),
+    "router.client.sync.feed": ("Snapshot",),
     "router.client.records": ("Record",),
     "router.client.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
@@ -108,16 +118,20 @@ _LAZY: Final = {
 __version__ = RELEASE
 
 __all__ = [
+    "AsyncChanges",
     "AsyncDatabase",
     "AsyncLiveQuery",
     "AsyncPast",
     "AsyncRowStream",
     "AsyncSession",
+    "AsyncSnapshot",
     "AsyncStatement",
     "AsyncTransaction",
     "BookmarkError",
     "Cancelled",
+    "Change",
     "ChangeCursorError",
+    "Changes",
     "Config",
     "ConstraintError",
     "Corrupt",
@@ -129,6 +143,7 @@ __all__ = [
     "DrainIncomplete",
     "Error",
     "Exported",
+    "FeedInfo",
     "ForeignDirectory",
     "FunctionError",
     "HeldNode",
@@ -159,6 +174,7 @@ __all__ = [
     "Result",
     "RowStream",
     "Session",
+    "Snapshot",
     "Statement",
     "StatementError",
     "Step",

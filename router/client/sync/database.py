@@ -21,8 +21,8 @@ from raylite.router.client.moments import Moment
 from raylite.router.client.parameters import checked, seconds_of
 from raylite.router.client.results import Result, results_of
 from raylite.router.client.sync.base import run_read_only
+from raylite.router.client.sync.feed import Feed
 from raylite.router.client.sync.past import Past
-from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.session import Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
@@ -32,7 +32,7 @@ from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 T = TypeVar("T")
 
 
-class Database(Queries):
+class Database(Feed):
     """A handle for one database, created by `raylite.connect`. Threads may share a handle.
 
     Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
