@@ -108,7 +108,12 @@ class Gateway:
         data = node_directory(self.settings.data_dir, self.settings.virtual)
         spool = data / "gateways" / str(listen.port)
         async with hosted(
-            self.settings, listen.region, spool, rate=listen.rate, authorizer=anyone
+            self.settings,
+            listen.region,
+            spool,
+            rate=listen.rate,
+            authorizer=anyone,
+            is_stopping=lambda: self._drains,
         ) as application:
             configuration = _configuration(application, listen)
             configuration.load()

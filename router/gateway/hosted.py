@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from operator import itemgetter
 from pathlib import Path
@@ -37,14 +37,20 @@ from raylite.router.http.tokens import TokenAuthorizer
 
 @asynccontextmanager
 async def hosted(
-    settings: Settings, region: str, spool: Path, *, rate: float = 0.0, authorizer: Authorizer | None = None
+    settings: Settings,
+    region: str,
+    spool: Path,
+    *,
+    rate: float = 0.0,
+    authorizer: Authorizer | None = None,
+    is_stopping: Callable[[], bool] = lambda: False,
 ) -> AsyncGenerator[ASGIApp]:
     """The application on this event loop, for a while.
 
     region: from which databases are asked; spool: a folder for its files on their way, and nobody else's; rate:
     requests a second that one caller may make, 0.0 for any number;
     authorizer: who decides instead of the system's tokens. Beside the API it answers `/health`, always, `/ready`, with
-    503 while it cannot tell where databases are, and `/metrics` for Prometheus.
+    503 while it cannot tell where databases are, and `/metrics` for Prometheus. is_stopping: see `application`.
     """
     runtime = Runtime(settings)
     databases = GatewayDatabases(runtime, region)
@@ -53,7 +59,7 @@ async def hosted(
         if authorizer is None:
             authorizer = tokens = TokenAuthorizer(_tokens, databases.database_id)
             undo.push_async_callback(_ended, asyncio.create_task(tokens.follow()))
-        made = application(databases, authorizer, databases, spool)
+        made = application(databases, authorizer, databases, spool, is_stopping)
         await undo.enter_async_context(made.router.lifespan_context(made))
         made.add_api_route("/health", _health, include_in_schema=False)
 

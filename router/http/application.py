@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +19,8 @@ from raylite.router.http.counts import Counts
 from raylite.router.http.directory import Directory
 from raylite.router.http.endpoints import Endpoints
 from raylite.router.http.envelope import failed
+from raylite.router.http.event_stream import Streams
+from raylite.router.http.events import EventRoutes
 from raylite.router.http.exports import Exports
 from raylite.router.http.graphql import Graphql
 from raylite.router.http.guard import Guard
@@ -61,15 +63,22 @@ class Application(FastAPI):
         return document
 
 
-def application(databases: Databases, authorizer: Authorizer, management: Management, spool: Path) -> FastAPI:
+def application(
+    databases: Databases,
+    authorizer: Authorizer,
+    management: Management,
+    spool: Path,
+    is_stopping: Callable[[], bool] = lambda: False,
+) -> FastAPI:
     """The application; the routers of `databases` must belong to the event loop that it runs on.
 
     spool: a folder for files on their way, which no other process uses; what is in it goes. The end of the
     application's lifespan ends exports and imports and removes their files: who serves it without a lifespan, or
-    mounts it, enters `made.router.lifespan_context(made)`.
+    mounts it, enters `made.router.lifespan_context(made)`. Event streams end with the lifespan too, or earlier if
+    `is_stopping` returns true. A server waits for open responses before it ends the lifespan.
     """
     counts = Counts()
-    rest = Rest(databases, authorizer, management, counts, spool)
+    rest = Rest(databases, authorizer, management, counts, spool, is_stopping)
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncGenerator[None]:
@@ -99,13 +108,17 @@ class Rest:
         management: Management,
         counts: Counts,
         folder: Path,
+        is_stopping: Callable[[], bool],
     ) -> None:
+        self._is_closed = False
         guard, self._spool = Guard(authorizer), Spool(folder)
         self._exports = Exports(management, guard, self._spool)
         self._imports = Imports(management, guard, self._spool)
         endpoints = Endpoints(guard)
         Directory(management).add_to(endpoints)
         Queries(databases, authorizer, counts).add_to(endpoints)
+        streams = Streams(lambda: self._is_closed or is_stopping())
+        EventRoutes(databases, authorizer, counts, streams).add_to(endpoints)
         TimeTravel(management).add_to(endpoints)
         self._exports.add_to(endpoints)
         self._imports.add_to(endpoints)
@@ -113,7 +126,8 @@ class Rest:
         self.router: APIRouter = endpoints.router
 
     async def close(self) -> None:
-        """Ends exports and imports, and removes their files."""
+        """Ends event streams, exports and imports, and removes their files."""
+        self._is_closed = True
         self._exports.close()
         self._imports.close()
         await self._spool.close()

@@ -26,11 +26,7 @@ class Conversation:
 
     def __init__(self, target: Target, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session = constraint is not None
-        seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
-        self._asker = SessionAsker(
-            target.router, target.database_id, seconds, _state(constraint), Dialect.D1,
-            only_reads=not may_write,
-        )  # fmt: skip
+        self._asker = session_of(target, constraint, Dialect.D1, may_write=may_write)
 
     async def ask(self, groups: Sequence[Group]) -> Asked:
         """Runs all in one transaction, or a statement that is alone by itself; raises the query's error."""
@@ -47,6 +43,13 @@ class Conversation:
         if not self._has_session:
             return ""
         return FIRST_PRIMARY if self._asker.doubts else self._asker.state.text
+
+
+def session_of(target: Target, constraint: str | None, dialect: Dialect, *, may_write: bool) -> SessionAsker:
+    """Return the session of one request. See `Conversation` for the arguments and errors."""
+    seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
+    state = _state(constraint)
+    return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
 def _may_keep_rows(statement: Statement) -> bool:
@@ -75,7 +78,7 @@ def weight(asked: Asked) -> int:
     if named > _MANY_BYTES:
         return named
     return named + sum(
-        len(cell) for one in results for row in one.rows for cell in row if isinstance(cell, str | bytes)
+        len(value) for one in results for row in one.rows for value in row if isinstance(value, str | bytes)
     )
 
 
@@ -98,13 +101,13 @@ def failure(text: str) -> dict[str, object]:
 
 
 def _results(rows: Rows, form: str) -> object:
-    cells = [[_cell(one) for one in row] for row in rows.rows]
+    cells = [[cell(one) for one in row] for row in rows.rows]
     if form == ROWS_AND_COLUMNS:
         return {"columns": rows.columns, "rows": cells}
     return [dict(zip(rows.columns, row, strict=True)) for row in cells]
 
 
-def _cell(value: Value) -> Cell:
+def cell(value: Value) -> Cell:
     """A blob is an array of numbers; as Python's a long one would take eight times its bytes."""
     if not isinstance(value, bytes):
         return value

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from contextlib import ExitStack
 from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
@@ -17,6 +18,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from raylite.policies import limits
 from raylite.policies.rate import Rates
 from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
+from raylite.router.http.event_stream import MEDIA_TYPE
+from raylite.router.http.reading import caller_of
 
 _OVERLOADED: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _PART_BYTES: Final = 64 << 10
@@ -39,7 +42,8 @@ class Gate:
     """An ASGI application before another one. rate: requests a second that one caller may make, 0.0 for any number.
 
     A caller is who sends the same Authorization header, or without one the same address; it has at most half of the
-    places. `/health` needs none. What a browser sends for a page of another site is refused: it needs no token where
+    places. `/health` needs none, and an event stream returns its place when it begins, because streams have their own
+    limit. What a browser sends for a page of another site is refused: it needs no token where
     none is asked for, and its user knows nothing of it. local: none is asked for, so a request must name this very
     machine, and come from no page of another.
     Refusals have the fields of both protocols, the binding's and Cloudflare's API.
@@ -64,7 +68,7 @@ class Gate:
         if scope["type"] != "http":
             await self._application(scope, receive, send)
             return
-        caller = _caller(scope)
+        caller = caller_of(scope)
         refusal = self._refusal(scope, caller)
         if refusal is not None:
             await refusal(scope, receive, send)
@@ -72,6 +76,8 @@ class Gate:
 
         async def sent(message: Message) -> None:
             """Counts it while its caller takes it."""
+            if message["type"] == "http.response.start" and _is_event_stream(message):
+                place.close()
             size = len(message.get("body", b""))
             self._held[caller] += size
             try:
@@ -83,6 +89,7 @@ class Gate:
 
         async def sent_in_parts(message: Message) -> None:
             """Before each the server waits until the caller has taken most of those before it."""
+            nonlocal has_begun
             body: bytes = message.get("body", b"")
             for at in range(0, len(body) - _PART_BYTES, _PART_BYTES):
                 part = {"type": message["type"], "body": body[at : at + _PART_BYTES], "more_body": True}
@@ -92,11 +99,11 @@ class Gate:
                 message = {**message, "body": body[(len(body) - 1) // _PART_BYTES * _PART_BYTES :]}
             async with asyncio.timeout(limits.HTTP_SENDING_SECONDS):
                 await send(message)
-            begun.append(True)
+            has_begun = True
 
-        begun = list[bool]()
-        self.under_way += 1
-        self._callers[caller] += 1
+        has_begun, place = False, ExitStack()
+        self._count(caller, 1)
+        place.callback(self._count, caller, -1)
         try:
             await self._application(scope, receive, sent)
         except (
@@ -104,14 +111,17 @@ class Gate:
         ):  # nobody reads the answer: its place is for others, and uvicorn ends the connection
             return
         except asyncio.CancelledError:  # the server ends, and would say 500, which clients repeat
-            if begun:
+            if has_begun:
                 raise
             await _refused(UNCERTAIN_STATUS, _STOPPED)(scope, receive, send)
         finally:
-            self.under_way -= 1
-            self._callers[caller] -= 1
-            if not self._callers[caller]:
-                del self._callers[caller]
+            place.close()
+
+    def _count(self, caller: str, change: int) -> None:
+        self.under_way += change
+        self._callers[caller] += change
+        if not self._callers[caller]:
+            del self._callers[caller]
 
     def _refusal(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
@@ -131,10 +141,8 @@ class Gate:
         return _refused(429, _TOO_OFTEN, wait) if wait > 0 else None
 
 
-def _caller(scope: Scope) -> str:
-    client = scope.get("client")
-    kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
-    return f"{kind.lower()} {token.strip()}".strip() or (client[0] if client else "")
+def _is_event_stream(start: Message) -> bool:
+    return Headers(raw=[*start.get("headers", ())]).get("content-type", "").startswith(MEDIA_TYPE)
 
 
 def _is_local(headers: Headers) -> bool:

@@ -11,7 +11,9 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from itertools import pairwise
 from typing import Any, Final, TypeVar
 
+from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
+from starlette.types import Scope
 
 from raylite.policies import limits
 from raylite.policies.errors import InvalidName, ParameterError
@@ -33,6 +35,13 @@ def bearer(request: Request) -> str:
     """The token of the Authorization header, "" if there is none."""
     kind, _, token = request.headers.get("authorization", "").partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
+
+
+def caller_of(scope: Scope) -> str:
+    """Return what identifies a client for the gateway's limits: its Authorization header, or else its address."""
+    client = scope.get("client")
+    kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+    return f"{kind.lower()} {token.strip()}".strip() or (client[0] if client else "")
 
 
 def base_of(request: Request) -> str:
@@ -73,7 +82,7 @@ async def unless_left(request: Request, work: Coroutine[Any, Any, T]) -> T:
     try:
         await asyncio.wait((working,), timeout=limits.LONG_QUERY_SECONDS)
         if not working.done():
-            leaving = asyncio.create_task(_left(request))
+            leaving = asyncio.create_task(disconnected(request))
             await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
                 raise Rejected(499, "the client disconnected")
@@ -85,7 +94,8 @@ async def unless_left(request: Request, work: Coroutine[Any, Any, T]) -> T:
                 await asyncio.wait((task,))
 
 
-async def _left(request: Request) -> None:
+async def disconnected(request: Request) -> None:
+    """Return once the client has disconnected. The body must have been read."""
     while (await request.receive())["type"] != "http.disconnect":
         pass
 

@@ -1,0 +1,145 @@
+"""Sends server-sent events: the wire format, heartbeats, the limit on streams, and the reasons for which one ends."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing, contextmanager
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from raylite.policies import limits
+from raylite.router.http.envelope import KNOWN, failed, meaning, printable
+from raylite.router.http.reading import Rejected, caller_of, disconnected, unless_left
+
+MEDIA_TYPE: Final = "text/event-stream"
+
+Events = AsyncGenerator[bytes]
+"""Encoded events. The first item, which may be empty, shows that the request is valid and must come without a wait."""
+
+_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
+"""The second header keeps nginx from holding events back."""
+_HEARTBEAT: Final = b": heartbeat\n\n"
+_STOPPING: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
+_INTERNAL: Final = "the gateway had an internal error, and its log has the traceback"
+_LOGGER: Final = logging.getLogger(__name__)
+
+
+def event(name: str, data: object, event_id: str = "") -> bytes:
+    """Encode one event. JSON escapes line breaks, so a user's text cannot start another field or event."""
+    head = f"event: {name}\nid: {event_id}\n" if event_id else f"event: {name}\n"
+    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
+
+
+class Streams:
+    """The open streams of one application. They all end soon after `is_stopping` returns true."""
+
+    def __init__(self, is_stopping: Callable[[], bool]) -> None:
+        self._is_stopping = is_stopping
+        self._open = Counter[str]()
+
+    def check_running(self) -> None:
+        """Raise `Rejected` if the gateway is stopping."""
+        if self._is_stopping():
+            raise Rejected(503, _STOPPING)
+
+    @contextmanager
+    def slot(self, caller: str) -> Generator[None]:
+        """Count a stream as open until the block exits. Raises `Rejected` beyond the limit."""
+        self.check_running()
+        most = limits.HTTP_STREAMS
+        if self._open.total() >= most or self._open[caller] >= -(-most // 2):
+            raise Rejected(
+                429,
+                f"too many event streams are open. A gateway serves {most:,}, and one client may use half of them. "
+                "Close a stream, or use another gateway.",
+            )
+        self._open[caller] += 1
+        try:
+            yield
+        finally:
+            self._open[caller] -= 1
+            if not self._open[caller]:
+                del self._open[caller]
+
+
+class EventStream(Response):
+    """A response that lasts until the client leaves or an error occurs.
+
+    The next event is produced only after the server has taken the previous one, so a slow client builds up no queue.
+
+    Args:
+        streams: The application's streams.
+        events: The events to send.
+        check_access: Raises if the client may no longer receive events.
+    """
+
+    media_type = MEDIA_TYPE
+
+    def __init__(self, streams: Streams, events: Events, check_access: Callable[[], Awaitable[None]]) -> None:
+        self.status_code, self.background = 200, None
+        self.init_headers(_HEADERS)
+        self._streams, self._events, self._check_access = streams, events, check_access
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Respond with an error status if the first item fails, and with the stream otherwise."""
+        request = Request(scope, receive)
+        try:
+            async with aclosing(self._events):
+                with self._streams.slot(caller_of(scope)):
+                    first = await unless_left(request, self._next())
+                    await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+                    last = await self._send_until_error(request, send, first or _HEARTBEAT)
+        except KNOWN as error:
+            await failed(error)(scope, receive, send)
+        else:
+            await send({"type": "http.response.body", "body": last})
+
+    async def _next(self) -> bytes:
+        return await anext(self._events)
+
+    async def _send_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
+        """Send events and heartbeats. Return the event that reports an error, or nothing if the client has left."""
+        clock, check_seconds = asyncio.get_running_loop().time, limits.TOKENS_SECONDS / 2
+        leaving = asyncio.create_task(disconnected(request))
+        producing: asyncio.Task[bytes] | None = None
+        sent_at = checked_at = clock()
+        try:
+            while True:
+                if chunk or clock() - sent_at >= limits.HTTP_HEARTBEAT_SECONDS:
+                    await send({"type": "http.response.body", "body": chunk or _HEARTBEAT, "more_body": True})
+                    chunk, sent_at = b"", clock()
+                producing = producing or asyncio.create_task(self._next())
+                await asyncio.wait(
+                    (producing, leaving), timeout=check_seconds, return_when=asyncio.FIRST_COMPLETED
+                )
+                if leaving.done():
+                    return b""
+                try:
+                    self._streams.check_running()
+                    if clock() - checked_at >= check_seconds:
+                        await self._check_access()
+                        checked_at = clock()
+                    if producing.done():
+                        chunk, producing = producing.result(), None
+                except KNOWN as error:
+                    return _error_event(error)
+                except Exception:
+                    _LOGGER.exception("internal error in an event stream")
+                    return _error_event(Rejected(500, _INTERNAL))
+        finally:
+            tasks = [task for task in (leaving, producing) if task is not None]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _error_event(error: Exception) -> bytes:
+    status, code, text = meaning(error)
+    return event("error", {"status": status, "code": code, "message": printable(text)})

@@ -1,0 +1,229 @@
+"""The routes that send live queries and the change feed as server-sent events (docs/guides/http-api.md)."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+from fastapi import Header, Query
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raylite.policies import limits
+from raylite.policies.query import Dialect
+from raylite.policies.tokens import Scope
+from raylite.policies.watch import DIGEST_BYTES
+from raylite.router.client.feed import AsyncChanges, Change, feed_info
+from raylite.router.client.feed_filter import NOW, TableFilter
+from raylite.router.client.live_queries import ResultPoller
+from raylite.router.client.results import Asked
+from raylite.router.client.session_order import SessionAsker
+from raylite.router.http.conversation import cell, entries, session_of, weight
+from raylite.router.http.counts import Counts
+from raylite.router.http.endpoints import DATABASE, Endpoints
+from raylite.router.http.error_text import Refused
+from raylite.router.http.event_stream import MEDIA_TYPE, Events, EventStream, Streams, event
+from raylite.router.http.guard import Rule
+from raylite.router.http.models import Account, Name, Sql
+from raylite.router.http.ports import Authorizer, Databases, leave_to_query
+from raylite.router.http.queries import BOOKMARK
+from raylite.router.http.reading import Rejected, aside, bearer, plain_name
+from raylite.router.http.requests import Entry, Group, groups_of
+
+Session = Annotated[
+    str | None,
+    Header(
+        alias=BOOKMARK,
+        description="Lets the nearest replica serve the stream. Send `first-primary`, `first-unconstrained` or a "
+        "bookmark. Without this header, the primary serves the stream.",
+    ),
+]
+LastEventId = Annotated[
+    str, Header(alias="last-event-id", description="The id of the last event that the client has received.")
+]
+SqlText = Annotated[str, Query(description="One statement that only reads.")]
+Params = Annotated[str, Query(description="The values to bind, as a JSON array.")]
+After = Annotated[
+    str,
+    Query(
+        description=f"The cursor after which to start, or `{NOW}`. The default is the oldest change that is kept."
+    ),
+]
+Tables = Annotated[
+    list[str] | None, Query(description="Send only this table's changes. Repeat it for more tables.")
+]
+
+_RESULT_ID: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
+_NO_ACCESS: Final = "the API token was revoked, has expired, or no longer permits this stream"
+_CHANGE_BYTES: Final = 1000
+"""An estimate of the work to encode one change, apart from its text and blobs."""
+
+
+class EventRoutes:
+    """The routes of live queries and of the change feed."""
+
+    def __init__(
+        self, databases: Databases, authorizer: Authorizer, counts: Counts, streams: Streams
+    ) -> None:
+        self._databases, self._authorizer, self._counts, self._streams = (
+            databases,
+            authorizer,
+            counts,
+            streams,
+        )
+
+    def add_to(self, endpoints: Endpoints) -> None:
+        """Add the routes."""
+        rule = Rule(Scope.READ, alternatives=(Scope.WRITE,))
+        endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, bytes_out=MEDIA_TYPE)
+        endpoints.add("POST", f"{DATABASE}/watch", self.watch_with_body, rule, bytes_out=MEDIA_TYPE)
+        endpoints.add("GET", f"{DATABASE}/changes", self.changes, rule, bytes_out=MEDIA_TYPE)
+
+    async def watch(
+        self,
+        request: Request,
+        account: Account,
+        database: Name,
+        sql: SqlText,
+        params: Params = "[]",
+        session: Session = None,
+        last_event_id: LastEventId = "",
+    ) -> Response:
+        """Watch a query, and receive its result as a server-sent event whenever the result changes.
+
+        The data of a `result` event is one result of the `query` route, with its `bookmark`. An `error` event ends the
+        stream. Requires the `read` scope.
+        """
+        try:
+            values = msgspec.json.decode(params, type=list[object])
+        except (ValueError, RecursionError) as error:
+            raise Rejected(400, f"`params` is not a JSON array: {error}. Nothing was run.") from error
+        return await self._watch(request, database, Entry(sql, values), session, last_event_id)
+
+    async def watch_with_body(
+        self,
+        request: Request,
+        account: Account,
+        database: Name,
+        body: Sql,
+        session: Session = None,
+        last_event_id: LastEventId = "",
+    ) -> Response:
+        """Watch a query that is given in the request body.
+
+        The events are those of the `GET` route. Requires the `read` scope.
+        """
+        return await self._watch(request, database, Entry(body.sql, body.params), session, last_event_id)
+
+    async def changes(
+        self,
+        request: Request,
+        account: Account,
+        database: Name,
+        after: After = "",
+        table: Tables = None,
+        session: Session = None,
+        last_event_id: LastEventId = "",
+    ) -> Response:
+        """Follow the change feed, and receive each change as a server-sent event.
+
+        The id of a `change` event is the change's cursor, and `Last-Event-ID` takes precedence over `after`. An `error`
+        event ends the stream. Requires the `read` scope.
+        """
+        # The D1 dialect hides the feed's tables, and the client sends no SQL here.
+        asker, may_write = await self._open(request, database, session, Dialect.RAYLITE)
+        events = _changes(asker, last_event_id or after, TableFilter(table or ()))
+        return self._stream(request, database, events, may_write=may_write)
+
+    async def _watch(
+        self, request: Request, database: str, entry: Entry, session: str | None, last_event_id: str
+    ) -> Response:
+        groups = await aside(partial(groups_of, [entry]), len(entry.sql))
+        if len(groups[0].statements) > 1:
+            raise Refused("a live query must be a single statement. Nothing was run.")
+        asker, may_write = await self._open(request, database, session, Dialect.D1)
+        digest = b""
+        if last_event_id:
+            if (parts := _RESULT_ID.fullmatch(last_event_id)) is None:
+                raise Rejected(400, "Last-Event-ID is not the id of a `result` event. Nothing was run.")
+            asker.see(parts[1])
+            digest = bytes.fromhex(parts[2])
+        poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
+        return self._stream(request, database, self._results(poller, groups), may_write=may_write)
+
+    async def _results(self, poller: ResultPoller, groups: Sequence[Group]) -> Events:
+        idle_seconds = 0.0  # the first item must not wait for a change
+        while True:
+            asked, idle_seconds = await poller.wait(idle_seconds), math.inf
+            if asked is None:
+                yield b""
+                continue
+            self._counts.add(poller.session.database_id, groups[0].statements, asked.answer.results)
+            encoded, asked = await aside(partial(_result_event, poller, asked, groups), weight(asked)), None
+            yield encoded
+
+    async def _open(
+        self, request: Request, database: str, session: str | None, dialect: Dialect
+    ) -> tuple[SessionAsker, bool]:
+        """Return the stream's session, and whether the client may write. If not, its queries run isolated."""
+        _, may_write = await leave_to_query(self._authorizer, bearer(request), plain_name(database))
+        target = await self._databases.find(plain_name(database))
+        return session_of(target, session, dialect, may_write=may_write), may_write
+
+    def _stream(self, request: Request, database: str, events: Events, *, may_write: bool) -> Response:
+        token, named = bearer(request), plain_name(request.state.database)
+
+        async def check_access() -> None:
+            leave, still_may_write = await leave_to_query(self._authorizer, token, named)
+            # A client that may no longer write must reconnect, so that its queries run isolated.
+            if leave is None or leave.database != database or (may_write and not still_may_write):
+                raise Rejected(403, _NO_ACCESS)
+
+        return EventStream(self._streams, events, check_access)
+
+
+def _result_event(poller: ResultPoller, asked: Asked, groups: Sequence[Group]) -> bytes:
+    bookmark = poller.accept(asked)
+    data = {**entries(asked, groups, "")[0], "bookmark": bookmark}
+    return event("result", data, f"{bookmark}.{poller.digest.hex()}")
+
+
+async def _changes(asker: SessionAsker, after: str, tables: TableFilter) -> Events:
+    if after == NOW:
+        after = (await feed_info(asker)).cursor or ""
+    async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
+        await feed.start()
+        yield _position(after)
+        while True:
+            changes = tables.apply(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
+            encoded = await aside(partial(_change_events, changes), _weight(changes))
+            if tables.cursor not in ("", changes[-1].cursor if changes else after):
+                encoded += _position(tables.cursor)
+            after = tables.cursor or after
+            yield encoded
+
+
+def _position(cursor: str) -> bytes:
+    """Return an id without an event. It moves the point at which the client would resume."""
+    return f"id: {cursor}\n\n".encode() if cursor else b""
+
+
+def _weight(changes: Sequence[Change]) -> int:
+    values = (value for one in changes for row in (one.old, one.new) if row for value in row.values())
+    return _CHANGE_BYTES * len(changes) + sum(
+        len(value) for value in values if isinstance(value, str | bytes)
+    )
+
+
+def _change_events(changes: Sequence[Change]) -> bytes:
+    encoded: list[bytes] = []
+    for change in changes:
+        data = msgspec.structs.asdict(change)
+        for key in ("old", "new"):
+            data[key] = data[key] and {name: cell(value) for name, value in data[key].items()}
+        encoded.append(event("change", data, change.cursor))
+    return b"".join(encoded)
