@@ -77,6 +77,19 @@ class Gateway:
             self._work.cancel()
         await asyncio.wait([self._work], timeout=limits.DRAIN_SECONDS)
 
+    async def hand_over(self, node: str) -> None:
+        """Drain, because this node is being drained. Start a successor on `node` if no other gateway has the port."""
+        draining = asyncio.create_task(self.drain())
+        try:
+            staying = (one.id for one in await asked(nodes.live_nodes) if not one.draining)
+            others = {gateways.gateway_name(one, self.listen.port) for one in staying}
+            if not _is_loopback(self.listen.host) and others.isdisjoint(await gateways.all_names()):
+                await gateways.start(Gateway, node, self.listen, self.settings)
+                log.note(log.Event("state", f"replaced by {gateways.gateway_name(node, self.listen.port)}"))
+        except Error as error:
+            log.note(log.Event("problem", f"could not start a gateway on node {node[:8]}: {error.summary}"))
+        await draining
+
     async def status(self) -> ActorStatus:
         """How it is."""
         serves = self._server is not None and self._server.started
