@@ -28,6 +28,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.router.client.askers import Asker
 from raylite.router.client.deprecated import answer_mode
+from raylite.router.client.feed import AsyncFeedReads
 from raylite.router.client.parameters import checked, counted, seconds_of
 from raylite.router.client.results import Asked, Result, asked_of
 from raylite.router.client.session_order import SessionAsker, recalled
@@ -38,7 +39,7 @@ T = TypeVar("T")
 _NAME_BYTES: Final = 16
 
 
-class AsyncSession(AsyncQueries):
+class AsyncSession(AsyncFeedReads):
     """The asyncio version of `Session`: a sequence of queries with sequential consistency.
 
     Tasks on the same event loop may share a session. The session runs one query at a time, in the order of the calls.
