@@ -31,6 +31,7 @@ from raylite.actors.watch_budget import WatchBudget
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query
 from raylite.policies.status import ActorStatus, Tally, UnderWay
 from raylite.policies.system import REGISTRY, ROUTING, Settings, database_of
@@ -366,6 +367,7 @@ class Service:
             cork=self.cork,
             connections=self._party.connections,
             find_guest=self._party_of_guest,
+            ports=parse_port_range(self.settings.config.actor_ports),
         )
 
     def _party_of_guest(self, actor: str) -> Party | None:
