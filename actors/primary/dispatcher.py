@@ -9,10 +9,13 @@ from functools import partial
 
 import msgspec
 
+from raylite.actors.calls.pool import FunctionPool
 from raylite.actors.core.gate import Waiting
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.machine import boottime
 from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.call_admission import admitted, with_output
+from raylite.actors.primary.call_run import CallSite
 from raylite.actors.primary.checkpointer import Checkpointer
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.hand_over import HandOver
@@ -30,6 +33,7 @@ from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.connection import Connection, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.calls import Call
 from raylite.policies.errors import (
     Cancelled,
     Corrupt,
@@ -72,7 +76,10 @@ class Dispatcher:
         self._admission = workers.shared.admission if workers.shared else None
         self._admitted = self._drains = 0
         self._drained_until = 0.0
-        self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
+        pool = workers.shared.functions if workers.shared else FunctionPool(config, 1)
+        self._own_pool = None if workers.shared else pool
+        site = CallSite(core.name, service.name, service.region, config, pool)
+        self.writer = Writer(core.name, file, workers, hand_over, self, site)
         self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
         self.transactions = Transactions(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
@@ -89,6 +96,8 @@ class Dispatcher:
             waited: Seconds since the query arrived.
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
+        if type(query) is Call:
+            query = admitted(query, self._service.settings.config)
         is_read = query.only_reads or query.expect_read
         if is_read and query.transaction:  # it would stay open on a pooled connection
             raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
@@ -188,6 +197,8 @@ class Dispatcher:
         self.stop()
         await self.reads.close()
         await self.writer.join()
+        if self._own_pool is not None:
+            await self._own_pool.stop()
 
     def _admit(self, bookmark: str, *, goes_on: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
@@ -271,6 +282,8 @@ class Dispatcher:
             self._queries.pop(request).give(NEEDS_WRITER)
         else:
             answer = self._served.answer(request.query, ran.execution, bookmark, request.arrived, ran_at)
+            if type(answer) is Failure and type(request.query) is Call:
+                answer = with_output(answer, ran.execution)
             self._queries.pop(request).give(answer)
 
     # The state of the primary, for the writer and the read pool

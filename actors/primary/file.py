@@ -22,9 +22,9 @@ from raylite.actors.machine import boottime
 from raylite.actors.primary.idempotency import decode_outcome, encode_outcome, is_settled
 from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.call_engine import CallEngine
 from raylite.actors.sqlite.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.load import LoadingEngine
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.sqlite.memory import HostMemory
 from raylite.actors.sqlite.metered import execute_metered
@@ -87,6 +87,7 @@ class PrimaryFile:
         self._generation, self._writer, self._hand_on = generation, writer, hand_on
         self._keys = generation.keys
         self._asked: Sequence[Query] = ()
+        self._call_outcomes: Sequence[Execution] = ()
         self._snapshots = Snapshots()
         self.memory: HostMemory | None = None
         path = generation.database
@@ -94,7 +95,7 @@ class PrimaryFile:
         # open for as long as SQLite's.
         self._pages = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = LoadingEngine.writer(str(path), self._committed, config, hosted=hosted)
+            self.engine = CallEngine.writer(str(path), self._committed, config, hosted=hosted)
         except Error:
             os.close(self._pages)
             raise
@@ -108,7 +109,7 @@ class PrimaryFile:
         One that was run before, as its key tells, has the outcome that it had then; where nobody can tell it is not
         run, but `KeyForgotten`.
         """
-        before, known = self._writer.tail, self._known(query)
+        before, known = self._writer.tail, self.known(query)
         if known is not None:
             return known
         self._asked = (query,)
@@ -124,7 +125,7 @@ class PrimaryFile:
 
     def settle(self, query: Query) -> Ran:
         """What came of the write with this key; one that has not run never will. SQLite has no part in it."""
-        before, known = self._writer.tail, self._known(query)
+        before, known = self._writer.tail, self.known(query)
         if known is not None:
             return known
         self._asked = (query,)
@@ -142,7 +143,7 @@ class PrimaryFile:
 
         Those that need not run, or must not, as their keys tell, hold up no others.
         """
-        before, known = self._writer.tail, list(map(self._known, queries))
+        before, known = self._writer.tail, list(map(self.known, queries))
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
         try:
             with self._metered():
@@ -152,6 +153,30 @@ class PrimaryFile:
         mark = self._writer.tail
         ran = iter([Ran(one, mark, one.wrote and mark != before) for one in executions])
         return [one or next(ran) for one in known]
+
+    def step(self, query: Query, refusal: Error | None = None) -> Execution:
+        """Run a query of a group of calls, other than its COMMIT."""
+        return self._execute(query, query.seconds, refusal, None)
+
+    def commit_calls(
+        self, commit: Query | None, calls: Sequence[Query], outcomes: Sequence[Execution]
+    ) -> Ran:
+        """Commit a group of calls, or roll it back if `commit` is None. The log entry holds the calls' outcomes."""
+        before = self._writer.tail
+        self._asked, self._call_outcomes = calls, outcomes
+        try:
+            error = None if commit is None else self.step(commit).error
+            self.engine.roll_back()
+            if self._writer.tail != before:  # any error came after the commit
+                error = None
+            elif (
+                error is None and calls[0].repeated and (outcomes[0].error is None or is_settled(outcomes[0]))
+            ):
+                # As in `run`, but even after mere reads: the same function may write when a late attempt runs it.
+                self._hand_on([self._writer.empty(self._notes(outcomes))])
+        finally:
+            self._asked = self._call_outcomes = ()
+        return self._ran(Execution([], False, error), before)
 
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
         """Applies a whole file in one transaction, as `run`."""
@@ -248,7 +273,7 @@ class PrimaryFile:
     def _metered(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext() if self.memory is None else self.engine.metered(self.memory)
 
-    def _known(self, query: Query) -> Ran | None:
+    def known(self, query: Query) -> Ran | None:
         """What this query came to if it was run before, `KeyForgotten` where nobody can tell; None if it is to run."""
         if not query.key:
             return None
@@ -281,7 +306,7 @@ class PrimaryFile:
 
     def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
         commit = self._wal.commit(frames)
-        pages, notes = commit.pages, self._notes(executions)
+        pages, notes = commit.pages, self._notes(self._call_outcomes or executions)
         made: list[Made] = []
         made_bytes = 0
         for one in self._writer.write(commit.page_size, commit.database_pages, pages, self._wal.read, notes):

@@ -12,6 +12,7 @@ from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.sqlite.authorizer import keeps_compiled
 from raylite.actors.sqlite.request import Request
 from raylite.actors.stream.connection import Connection
+from raylite.policies.calls import Call
 from raylite.policies.errors import Error
 from raylite.policies.query import Mode, Query
 
@@ -60,19 +61,20 @@ class WriteRequest(Request):
 
     Attributes:
         job: Runs instead of the query, if set.
+        is_call: Whether the query is a `Call`. Calls form groups only with each other.
         may_group: Whether the request may share a SQLite transaction with other requests.
         gather_until: Until when the request may wait for others to join its group.
     """
 
-    __slots__ = ("gather_until", "job", "may_group", "transaction")
+    __slots__ = ("gather_until", "is_call", "job", "may_group", "transaction")
 
     def __init__(self, query: Query, arrived: float, seconds: float, job: FileJob | None = None) -> None:
         super().__init__(query, arrived, seconds)
-        self.job, self.gather_until = job, 0.0
+        self.job, self.gather_until, self.is_call = job, 0.0, type(query) is Call
         self.transaction: Transaction | None = None
         # A retry runs alone, so that two attempts at one write are never in the same group.
         self.may_group = (
             query.mode in _GROUP_MODES
             and not (query.transaction or query.repeated)
-            and all(keeps_compiled(one.sql) for one in query.statements)
+            and (self.is_call or all(keeps_compiled(one.sql) for one in query.statements))
         )

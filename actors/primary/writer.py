@@ -15,6 +15,8 @@ from itertools import islice, takewhile
 from typing import Any, Final, Protocol, TypeVar
 
 from raylite.actors.machine import boottime
+from raylite.actors.primary.call_group import CallGroup
+from raylite.actors.primary.call_run import CallSite
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.write_request import Transaction, WriteRequest
@@ -94,6 +96,7 @@ class Writer:
 
     The next job is, in this order: a request that overtakes an open transaction, which is the transaction's own query
     or a check of an idempotency key; the rollback of an abandoned transaction; maintenance; the head of the queue.
+    A call at the head steps aside until a process is ready for its function, so that other writes do not wait for that.
 
     Attributes:
         holder: The transaction that is open on the connection.
@@ -107,10 +110,14 @@ class Writer:
         workers: Workers,
         hand_over: HandOver,
         owner: Owner,
-        transaction_seconds: float,
+        site: CallSite,
     ) -> None:
         self._name, self._file, self._workers, self._owner = name, file, workers, owner
-        self._hand_over, self._transaction_seconds = hand_over, transaction_seconds
+        self._hand_over, self._site, self._transaction_seconds = (
+            hand_over,
+            site,
+            site.config.transaction_seconds,
+        )
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.holder: Transaction | None = None
@@ -118,6 +125,8 @@ class Writer:
         self._queue = RequestQueue[WriteRequest](self._expired)
         self._overtaking = RequestQueue[WriteRequest](self._expired)
         self._paused = RequestQueue[WriteRequest](self._expired_in_pause)
+        self._without_process = RequestQueue[WriteRequest](self._expired_without_process)
+        self._calls: CallGroup | None = None
         self._maintenance: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._running: Sequence[WriteRequest] | None = None
         self._gathering: asyncio.TimerHandle | None = None
@@ -141,7 +150,9 @@ class Writer:
         elif query.mode is Mode.SETTLE or (self.holder is not None and request.transaction is self.holder):
             self._overtaking.push(request)
             self._schedule()
-        elif len(self._queue) + len(self._paused) >= limit and not query.repeated:
+        elif (
+            len(self._queue) + len(self._paused) + len(self._without_process) >= limit and not query.repeated
+        ):
             # A retry is let in, because only the writer can tell its client what became of the write.
             what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
             self._owner.fail(request, Overloaded(what, limit, SEE_QUERIES))
@@ -190,12 +201,16 @@ class Writer:
             self._loop.call_soon(self._schedule)
 
     def stop(self) -> None:
-        """Reject everything that is queued. A running job continues."""
+        """Reject everything that is queued, and stop a running function. Any other job continues."""
         self._apply(WriterEvent.CLOSE)
         if self._gathering is not None:
             self._gathering.cancel()
-        for request in (*self._overtaking.drain(), *self._paused.drain(), *self._queue.drain()):
-            self._owner.fail(request, self._closed())
+        self._site.pool.withdraw(self._process_ready)
+        for queue in (self._overtaking, self._paused, self._without_process, self._queue):
+            for request in queue.drain():
+                self._owner.fail(request, self._closed())
+        if self._calls is not None:
+            self._calls.interrupt()
         while self._maintenance:
             future = self._maintenance.popleft()[1]
             if not future.done():
@@ -253,9 +268,8 @@ class Writer:
             self._queue.remove(head)
             self._expired(head)
             return True
-        if (
-            head.transaction is not None and wal_refusal is not None
-        ):  # a transaction cannot pause once it has begun
+        if wal_refusal is not None and (head.transaction is not None or head.is_call):
+            # A transaction cannot pause once it has begun.
             self._queue.remove(head)
             self._paused.push(head)
             return True
@@ -267,14 +281,18 @@ class Writer:
                         head.gather_until - now, self._end_gathering, head
                     )
                 return False
-            candidates = islice(self._queue, limits.TOGETHER_QUERIES)
+            candidates = [
+                one for one in islice(self._queue, limits.TOGETHER_QUERIES) if one.is_call is head.is_call
+            ]
             group = [*takewhile(lambda one: one.may_group and now < one.deadline, candidates)]
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
         for request in group:
             self._queue.remove(request)
-        if len(group) == 1:
+        if head.is_call:
+            self._start_calls(group)
+        elif len(group) == 1:
             self._start_alone(head, wal_refusal)
         else:
             run = partial(self._file.run_together, [one.query for one in group], limits.SLOW_SECONDS)
@@ -311,6 +329,25 @@ class Writer:
 
         inline = self._is_short(request) and self._workers.may_block_loop and not self._hand_over.would_block
         self._start((request,), run, partial(self._request_ended, request, wal_refusal), inline=inline)
+
+    def _start_calls(self, group: Sequence[WriteRequest]) -> None:
+        process = self._site.pool.take(self._process_ready)
+        if process is None:
+            for request in group:
+                self._without_process.push(request)
+            return
+        calls = self._calls = CallGroup(group, self._site, self._file, process, self._owner.refusal())
+        self._start(group, calls.run, partial(self._calls_ended, calls))
+
+    def _process_ready(self, error: Error | None) -> None:
+        waiting = self._without_process.drain()
+        if error is not None:
+            for request in waiting:
+                self._owner.fail(request, error)
+            return
+        for request in reversed(waiting):
+            self._queue.push(request, front=True)
+        self._schedule()
 
     def _is_short(self, request: WriteRequest) -> bool:
         """Return whether a request is certain to be short, so that it needs no thread."""
@@ -381,6 +418,28 @@ class Writer:
             for request, ran in zip(group, results, strict=True):
                 self._owner.write_finished(request, ran)
 
+    def _calls_ended(self, calls: CallGroup, job: Job[None]) -> None:
+        self._calls = None
+        self._site.pool.release(calls.process)
+        try:
+            job.result()
+        except Exception as error:  # noqa: BLE001 - as in `_request_ended`
+            cause = self._raised(error)
+            for request in calls.requests:
+                self._owner.fail(request, OutcomeUnknown(self._name, cause.summary))
+            return
+        for request, ran in calls.finished:
+            self._owner.write_finished(request, ran)
+        for request in calls.apart:
+            request.may_group = False
+        self._requeue_calls([one for one in reversed(calls.requests) if one.state is RequestState.RUNNING])
+
+    def _requeue_calls(self, last_first: Sequence[WriteRequest]) -> None:
+        for request in last_first:
+            if self._requeue(request):
+                request.gather_until = 0.0
+                self._queue.push(request, front=True)
+
     def _requeue(self, request: WriteRequest) -> bool:
         if request.is_final:
             return False
@@ -411,6 +470,8 @@ class Writer:
 
     def _watch(self) -> None:
         self._hand_over.take_over()  # a script or a large transaction produces log entries while it runs
+        if self._calls is not None:
+            self._requeue_calls(self._calls.give_back())
         error = check_overrun(self._file.engine)
         if error is None:
             return
@@ -445,6 +506,10 @@ class Writer:
             self._expired(request)
         else:
             self._owner.fail(request, refusal)
+
+    def _expired_without_process(self, request: WriteRequest) -> None:
+        what = f"the call on database {self._name!r} timed out waiting for a process to run its function"
+        self._owner.fail(request, Overloaded(what, len(self._without_process), SEE_QUERIES))
 
     def _closed(self) -> Unreachable:
         return Unreachable(f"database {self._name!r}", "the primary stopped before the query ran")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from raylite.actors.calls.pool import FunctionPool
 from raylite.actors.sqlite.fairness import Admission, FairSlots
 from raylite.actors.sqlite.isolated import IsolatedReader
 from raylite.actors.sqlite.memory import HostMemory
@@ -36,6 +37,7 @@ class SharedSqlite:
 
     Attributes:
         children: The child processes that are free. Only the holder of one of `child_slots` may take one.
+        functions: The processes that run the functions of `Database.call`.
     """
 
     def __init__(self, name: str, config: Config, crash: Callable[[BaseException], None]) -> None:
@@ -47,6 +49,7 @@ class SharedSqlite:
         self.child_slots = FairSlots(CHILDREN, limits.ISOLATED_READERS)
         self._all_children = [IsolatedReader("", config, on_primary=False) for _ in range(CHILDREN)]
         self.children = [*self._all_children]
+        self.functions = FunctionPool(config, limits.CALL_PROCESSES)
         self._active: dict[Callable[[], None], None] = {}
         self._cooling: dict[Callable[[], None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -71,6 +74,7 @@ class SharedSqlite:
             self._timer.cancel()
         for child in self._all_children:
             child.close()
+        await self.functions.stop()
         self.memory.close()
         await self.threads.stop()
 

@@ -22,6 +22,7 @@ from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import (
     Cancelled,
     Error,
+    FunctionError,
     KeyForgotten,
     LimitExceeded,
     NoReply,
@@ -47,6 +48,7 @@ FINAL_ERRORS: Final = (
     PartlyApplied,
     OutcomeNotKept,
     TransactionLost,
+    FunctionError,
 )
 """Errors that report the outcome of the write itself. The primary repeats them for the same key."""
 

@@ -13,6 +13,7 @@ from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker
 from raylite.router.client.background import background
+from raylite.router.client.calls.asker import FunctionAsker, run_unsuspended
 from raylite.router.client.parameters import counted, seconds_of
 from raylite.router.client.results import Asked
 from raylite.router.client.sessions import TransactionAsker
@@ -40,6 +41,8 @@ class Blocking:
         `Background.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
         """
         seconds, permit = self._timeout(timeout), WritePermit()
+        if isinstance(self._asker, FunctionAsker):
+            return run_unsuspended(ask(seconds, permit))
         try:
             return background.run(ask(seconds, permit), seconds + limits.THREAD_GRACE_SECONDS)
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query

@@ -1,0 +1,1 @@
+"""The processes in which a primary runs the functions of `Database.call`."""

@@ -1,0 +1,180 @@
+"""Runs the calls of several functions in one SQLite transaction, which becomes one log entry."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+
+import msgspec
+
+from raylite.actors.calls.pool import FunctionProcess
+from raylite.actors.machine import boottime
+from raylite.actors.primary.call_run import TRANSACTION, CallRun, CallSite, Evicted
+from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.primary.write_request import WriteRequest
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.request import SEE_QUERIES
+from raylite.policies import limits
+from raylite.policies.calls import Call, Returned
+from raylite.policies.errors import Error, Overloaded
+from raylite.policies.query import Mode, Query, Statement
+
+
+class CallGroup:
+    """One job of the writer. The calls run one after the other, each in a savepoint.
+
+    A failed call rolls back only its own savepoint. Some errors make SQLite roll back the whole transaction, such as
+    `OR ROLLBACK` or an interrupted write. The group then repeats the SQL of the earlier calls. Their functions need not
+    run again if every statement has the same outcome as before.
+
+    Attributes:
+        finished: The requests that have an outcome. The writer requeues all others.
+        apart: The requests that must run alone next time.
+    """
+
+    def __init__(
+        self,
+        requests: Sequence[WriteRequest],
+        site: CallSite,
+        file: PrimaryFile,
+        process: FunctionProcess,
+        refusal: Error | None,
+    ) -> None:
+        self.requests, self.process = requests, process
+        self._site, self._file, self._refusal = site, file, refusal
+        self._later = deque(requests[1:])  # the thread takes from the left, and the event loop from the right
+        self._is_shared = len(requests) > 1
+        self._open_until = boottime() + limits.SLOW_SECONDS
+        self._is_interrupted = False
+        self._runs: list[tuple[WriteRequest, CallRun, Execution]] = []
+        self.finished: list[tuple[WriteRequest, Ran]] = []
+        self.apart: list[WriteRequest] = []
+
+    def interrupt(self) -> None:
+        """Stop the running function. Any thread may call this."""
+        self._is_interrupted = True
+
+    def give_back(self) -> list[WriteRequest]:
+        """Once the group is slow, remove the requests that have not started, last first. For the event loop.
+
+        They must be able to time out in the writer's queue, with an error that says that they did not run.
+        """
+        removed: list[WriteRequest] = []
+        while boottime() >= self._open_until:
+            try:
+                removed.append(self._later.pop())
+            except IndexError:
+                break
+        return removed
+
+    def run(self) -> None:
+        """Run as many calls as fit into `SLOW_SECONDS`, and commit them."""
+        request: WriteRequest | None = self.requests[0]
+        evict_at, held_bytes = math.inf, 0
+        try:
+            while request is not None:
+                held_bytes += self._run_call(request, evict_at)
+                now = boottime()
+                evict_at = min(evict_at, now + limits.CALL_SHARE_SECONDS, (now + request.start_by) / 2)
+                has_room = held_bytes < limits.TOGETHER_BYTES and now + limits.SLOW_SECONDS < evict_at
+                request = self._next(now) if has_room else None
+            self._commit()
+        finally:
+            self._file.engine.roll_back()
+
+    def _next(self, now: float) -> WriteRequest | None:
+        is_lost = self._runs and not self._file.engine.is_open
+        if is_lost or now >= self._open_until or self.process.is_closed or self._is_interrupted:
+            return None
+        try:
+            return self._later.popleft()
+        except IndexError:
+            return None
+
+    def _run_call(self, request: WriteRequest, evict_at: float) -> int:
+        """Run one call, and return the size of its result."""
+        call, file = request.query, self._file
+        assert isinstance(call, Call), "the writer groups calls only with calls"
+        ran = file.known(call)
+        if ran is None and boottime() >= request.start_by:
+            what = f"the call timed out waiting for earlier queries on database {self._site.database!r}"
+            ran = file.skip(Overloaded(what, len(self.requests), SEE_QUERIES))
+        if ran is None and not file.engine.is_open and (error := self._begin()) is not None:
+            ran = file.skip(error)
+        if ran is not None:
+            self.finished.append((request, ran))
+            return 0
+        run = CallRun(call, self._site, file, self.process, self._refusal, lambda: self._is_interrupted)
+        try:
+            execution = run.run(request.start_by, evict_at, self._open_until if self._is_shared else 0.0)
+        except Evicted:
+            self.apart.append(request)
+            return 0
+        self._runs.append((request, run, execution))
+        return sum(map(len, execution.results[0].rows[0]))  # type: ignore[arg-type]
+
+    def _begin(self) -> Error | None:
+        error = self._file.step(self._query(Mode.BATCH, (), 0)).error
+        if error is not None:
+            self._file.engine.roll_back()
+        return error
+
+    def _query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
+        database, seconds = self.requests[0].query.database, self._site.config.transaction_seconds
+        return Query(database, mode, statements, "", seconds, transaction=TRANSACTION, step=step)
+
+    def _commit(self) -> None:
+        runs, file = self._runs, self._file
+        writers = [number for number, (_, _, execution) in enumerate(runs) if execution.wrote]
+        if self._is_interrupted or not runs:
+            return
+        if (
+            writers
+            and not file.engine.is_open
+            and not self._replay([one[1] for one in runs[: writers[-1] + 1]])
+        ):
+            self.apart += [request for request, _, _ in runs]
+            return
+        commit = self._query(Mode.COMMIT, (Statement("COMMIT"),), 1) if writers else None
+        ran = file.commit_calls(commit, [one[1].call for one in runs], [_for_retries(one[2]) for one in runs])
+        if ran.execution.error is None:
+            for request, _, execution in runs:
+                committed = ran.committed and (execution.wrote or request.query.repeated)
+                self.finished.append((request, Ran(execution, ran.mark, committed)))
+        elif len(runs) == 1:
+            self.finished.append((runs[0][0], ran))
+        else:
+            self.apart += [request for request, _, _ in runs]
+
+    def _replay(self, runs: Sequence[CallRun]) -> bool:
+        """Repeat the SQL of calls in a new transaction. Return whether their functions would notice no difference."""
+        engine = self._file.engine
+        if self._begin() is not None:
+            return False
+        try:
+            for run in runs:
+                engine.begin_call(run.call)
+                for query, before in run.steps:
+                    again = self._file.step(msgspec.structs.replace(query, seconds=limits.CALL_SHARE_SECONDS))
+                    if not engine.is_open or _observed(again) != _observed(before):
+                        return False
+                engine.end_call(keep=run.keeps)
+        except Error:
+            return False
+        return True
+
+
+def _observed(execution: Execution) -> bytes:
+    """Return what a function can conclude from a query. The encoding tells 1 from 1.0."""
+    results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
+    return msgspec.msgpack.encode((results, repr(execution.error)))
+
+
+def _for_retries(execution: Execution) -> Execution:
+    """Return the outcome to store with the idempotency key: without output, and without a large exception."""
+    rows = execution.results[0]
+    pickled = Returned.from_rows(rows).pickled
+    if execution.error is not None and len(pickled) > limits.OUTCOME_BYTES // 2:
+        pickled = b""  # an outcome that is too large would become `OutcomeNotKept`, which reports a commit
+    return Execution([Returned(pickled).as_rows(rows.meta)], execution.wrote, execution.error)

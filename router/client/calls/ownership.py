@@ -1,0 +1,35 @@
+"""Tells a program's own modules from installed ones. Only the latter can be expected on the primary's node."""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+from functools import lru_cache
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+_PACKAGE_FOLDERS: Final = frozenset(("site-packages", "dist-packages"))
+_CACHED_FILES: Final = 4096
+
+
+def is_own(module: ModuleType) -> bool:
+    """Return whether a module is `__main__`, or Python source outside the standard library and installed packages."""
+    name, file = module.__name__, vars(module).get("__file__")
+    if name == "__main__":
+        return True
+    return isinstance(file, str) and name.partition(".")[0] != "raylite" and _is_own_file(file)
+
+
+def module_of(defined: object) -> ModuleType | None:
+    """Return the imported module that defines a function or class."""
+    module = sys.modules.get(getattr(defined, "__module__", None) or "")
+    return module if isinstance(module, ModuleType) else None
+
+
+@lru_cache(_CACHED_FILES)
+def _is_own_file(file: str) -> bool:
+    path = Path(file)
+    if path.suffix != ".py" or _PACKAGE_FOLDERS.intersection(path.parts):
+        return False
+    return not path.resolve().is_relative_to(Path(sysconfig.get_path("stdlib")).resolve())
