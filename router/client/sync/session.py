@@ -13,12 +13,12 @@ from raylite.router.client.results import Result
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import LEAST_SECONDS
 from raylite.router.client.sync.calls import Calls
-from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.feed import FeedReads
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
 
 
-class Session(Queries, Calls):
+class Session(FeedReads, Calls):
     """A sequence of queries with sequential consistency, created by `Database.with_session`.
 
     Reads run on the nearest replica, and writes run on the primary. Each query sees everything that the session has
