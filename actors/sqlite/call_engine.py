@@ -25,6 +25,7 @@ class CallEngine(LoadingEngine):
     def begin_call(self, call: Query) -> None:
         """Start a call in the open transaction."""
         self.under_way = call
+        self._feed.start_transaction()
         self._wrote_before_call, self._has_written = self._has_written, False
         self._row_id_before_call = self._trace.last_row_id
         try:
