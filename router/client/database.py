@@ -24,6 +24,7 @@ from raylite.policies.system import primary_name, replica_name
 from raylite.policies.transfer import Imported, Kind
 from raylite.router.client import loading
 from raylite.router.client.askers import Asker, PrimaryAsker
+from raylite.router.client.calls.api import AsyncCalls
 from raylite.router.client.feed import AsyncFeed
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
 from raylite.router.client.parameters import Bindable, checked, seconds_of
@@ -45,7 +46,7 @@ __all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 T = TypeVar("T")
 
 
-class AsyncDatabase(AsyncFeed):
+class AsyncDatabase(AsyncFeed, AsyncCalls):
     """The asyncio version of `Database`, created by `raylite.connect_async`.
 
     Use the handle, and every object that it creates, on one event loop at a time. Errors and pickling are the same as

@@ -21,6 +21,7 @@ from raylite.router.client.moments import Moment
 from raylite.router.client.parameters import checked, seconds_of
 from raylite.router.client.results import Result, results_of
 from raylite.router.client.sync.base import run_read_only
+from raylite.router.client.sync.calls import Calls
 from raylite.router.client.sync.feed import Feed
 from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.session import Session
@@ -32,7 +33,7 @@ from raylite.router.transfer.moving import Exported, ImportedFile, Watch
 T = TypeVar("T")
 
 
-class Database(Feed):
+class Database(Feed, Calls):
     """A handle for one database, created by `raylite.connect`. Threads may share a handle.
 
     Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
