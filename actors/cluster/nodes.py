@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 import cloudpickle
@@ -43,8 +43,6 @@ REGION_LABEL = "ray.io/availability-region"
 ZONE_LABEL = "ray.io/availability-zone"
 NODE_LABEL = "ray.io/node-id"
 MARKET_LABEL = "ray.io/market-type"
-GROUP_LABEL = "ray.io/node-group"
-"""The node type, which the autoscaler and KubeRay give to the nodes that they start."""
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
@@ -62,26 +60,36 @@ T = TypeVar("T")
 
 def live_nodes() -> list[Node]:
     """Return the nodes that Ray regards as alive."""
-    found: list[dict[str, Any]] = ray.nodes()
+    alive: list[dict[str, Any]] = [one for one in ray.nodes() if one["Alive"]]
     draining = {*ray_private.draining_nodes(), *drain_requests.requested()}
-    return [node_from(one, draining) for one in found if one["Alive"]]
+    workers = frozenset(one["NodeID"] for one in alive if _HEAD_RESOURCE not in one.get("Resources", {}))
+    return [node_from(one, draining, _autoscaled(workers)) for one in alive]
 
 
-def node_from(record: dict[str, Any], draining: Collection[str] = ()) -> Node:
+@lru_cache(maxsize=1)
+def _autoscaled(workers: frozenset[str]) -> frozenset[str]:
+    """Return those of the workers that the autoscaler or KubeRay started. Such nodes have a node type."""
+    types = ray_private.node_types() if workers else {}
+    return frozenset(node for node in workers if types.get(node))
+
+
+def node_from(
+    record: dict[str, Any], draining: Collection[str] = (), autoscaled: Collection[str] = ()
+) -> Node:
     """Convert an item of `ray.nodes()`. A storage label with any value but `true` excludes the node."""
     labels: dict[str, str] = record.get("Labels", {})
     resources: dict[str, float] = record.get("Resources", {})
-    node, storage, is_head = record["NodeID"], labels.get(STORAGE_LABEL), _HEAD_RESOURCE in resources
+    node, storage = record["NodeID"], labels.get(STORAGE_LABEL)
     return Node(
         node,
         labels.get(REGION_LABEL) or NO_REGION,
         labels.get(ZONE_LABEL, ""),
         address=record.get("NodeManagerAddress", ""),
         storage=None if storage is None else storage.lower() == "true",
-        head=is_head,
+        head=_HEAD_RESOURCE in resources,
         spot=labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"),
         gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATORS),
-        autoscaled=GROUP_LABEL in labels and not is_head,
+        autoscaled=node in autoscaled,
         draining=node in draining,
     )
 

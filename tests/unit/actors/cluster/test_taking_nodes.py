@@ -253,11 +253,12 @@ def test_start_without_a_usable_node_names_the_label(monkeypatch):
         ({}, {"CPU": 1.0, "GPU": 0.0}, {}),
         ({STORAGE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
         ({STORAGE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
-        ({"ray.io/market-type": "spot", "ray.io/node-group": "w"}, {}, {"spot": True, "autoscaled": True}),
-        ({"ray.io/node-group": "h"}, {"node:__internal_head__": 1.0}, {"head": True}),
+        ({"ray.io/market-type": "spot"}, {}, {"spot": True}),
+        ({}, {"node:__internal_head__": 1.0}, {"head": True}),
     ],
 )
 def test_node_is_read_from_rays_record(labels, resources, traits):
     record = {"NodeID": "a", "NodeManagerAddress": "10.0.0.1", "Labels": labels, "Resources": resources}
     assert nodes.node_from(record) == Node("a", "local", address="10.0.0.1", **traits)
     assert nodes.node_from(record, {"a"}).draining
+    assert nodes.node_from(record, (), {"a"}).autoscaled
