@@ -59,7 +59,6 @@ class Surveyor:
     Attributes:
         sites: The current or last location of each follower.
         retired: The followers that a drain has stopped, or is about to stop.
-        problems: The failures of the last survey.
     """
 
     def __init__(
@@ -67,7 +66,8 @@ class Surveyor:
     ) -> None:
         self.sites = tuple(sites)
         self.retired: set[str] = set()
-        self.problems: tuple[str, ...] = ()
+        self._disk_problems: tuple[str, ...] = ()
+        self._failure: tuple[str, ...] = ()
         self._cluster, self._virtual, self._clock = cluster, tuple(virtual), clock
         self._scanned = {site.node for site in sites}
         self._retries: dict[str, _Retry] = {}
@@ -82,7 +82,14 @@ class Surveyor:
         try:
             await self._check_nodes()
         except Error as error:
-            self.problems = (f"could not check the nodes and their followers: {error.summary}",)
+            self._failure = (f"could not check the nodes and their followers: {error.summary}",)
+        else:
+            self._failure = ()
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """The failure of the last `look`, or else the disks that the last survey could not use."""
+        return self._failure or self._disk_problems
 
     async def live(self, *, cached: bool = False) -> Sequence[Node]:
         """Return all live nodes. With `cached` they may be those of the last `look`, which saves a call to Ray."""
@@ -170,11 +177,8 @@ class Surveyor:
             now, few = self._clock(), len(available) < limits.FOLLOWERS
             self._too_few_since = (self._too_few_since or now) if few else None
             is_overdue = self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_SECONDS
-            has_changed = self._surveyed != self._held_states()
-            # A dead node may return with its journal. A draining one will not.
-            spare = is_overdue or (few and has_changed and bool(self.draining))
-            if spare or has_changed or self._unscanned(now):
-                await self._survey(NO_GROWTH, spare=spare)
+            if is_overdue or self._surveyed != self._held_states() or self._unscanned(now):
+                await self._survey(NO_GROWTH, spare=is_overdue)
 
     def _held_states(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
@@ -189,12 +193,15 @@ class Surveyor:
 
     async def _survey(self, growth: Growth, *, spare: bool) -> None:
         live, before = self._live, self._held_states()
+        if any(before.values()) and before != self._surveyed:
+            # A dead node may return with its journal, but a draining one will not.
+            spare |= len(await self.available(cached=True)) < limits.FOLLOWERS
         new = self._unscanned(math.inf if spare or growth.full else self._clock())
         skipped = tuple(node for node in self._retries if node not in new)
         found = await self._cluster.survey(
             self.sites, spare=spare, scope=SurveyScope(growth, tuple(new), skipped)
         )
-        self.sites, self.problems = found.sites, found.problems
+        self.sites, self._disk_problems = found.sites, found.problems
         self._choose_serving()
         # A node that was lost or drained during the survey causes another one.
         self._surveyed = dict.fromkeys(self._held_states(), False) | before
