@@ -37,11 +37,12 @@ def replace_follower(follower: str, other: str = "", done: Done | None = None) -
 
 
 def rebalance(done: Done | None = None) -> dict[str, str]:
-    """Moves followers that share a node to nodes that have fewer of the same database, one after the other.
+    """Take the nodes that raylite can use, and spread each database's followers over them, one move at a time.
 
-    Without this what was made on the first node of a cluster is lost with that node, for all five are there. Returns
-    who came, by the name of the database. Raises as `replace_follower`.
+    Return the new members by database name. Raises as `replace_follower` does.
     """
+    for follower in background.run(_registry(limits.START_SECONDS).take_nodes(), seconds=None):
+        background.run(handles.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
     crowded = background.run(_registry(limits.START_SECONDS).crowded())
     return _replace_all([(name, one) for name, followers in crowded.items() for one in followers], "", done)
 

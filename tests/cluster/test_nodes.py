@@ -128,11 +128,12 @@ def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_re
 def a_follower_is_replaced_by_command(cluster: SeveralNodes) -> None:
     """Its node is gone for good, and another one has come."""
     cluster.add("f")
-    background.run(until(partial(runs_on, cluster, "follower:5", "f"), 45))
+    background.run(until(partial(leaves_unused, 1), 45))
     lost = next(name for name in "cde" if cluster.where("primary:shop") != name)
     gone = next(one for one in FOLLOWERS if cluster.where(one) == lost)
     cluster.lose(lost)
     moment = time.monotonic()
+    background.run(until(partial(runs_on, cluster, "follower:5", "f"), 45))
     replaced = cluster.command("replace-follower", gone)
     print(f"{gone} was replaced {time.monotonic() - moment:.1f} s after its node was lost")
     databases = ("_registry", "shop")  # of "more" only the name is there
@@ -141,13 +142,8 @@ def a_follower_is_replaced_by_command(cluster: SeveralNodes) -> None:
     assert cluster.command("replace-follower", gone) == []
 
 
-async def is_crowded(cluster: SeveralNodes) -> bool:
-    """Whether all nodes have a follower, and `raylite status` says that some should move."""
-    status = await asyncio.to_thread(cluster.command, "status")
-    assert isinstance(status, dict)
-    return status["crowded"] is True and "" not in [
-        cluster.where(f"follower:{number}") for number in range(9)
-    ]
+async def leaves_unused(count: int) -> bool:
+    return (await asyncio.to_thread(raylite.held_nodes)).unused == count
 
 
 async def runs_on(cluster: SeveralNodes, actor: str, node: str) -> bool:
@@ -195,7 +191,8 @@ def test_what_began_on_one_node_survives_its_loss_once_followers_were_moved(tmp_
         assert background.run(tolerates(0))
         for name in "bcde":
             first.add(name)
-        background.run(until(partial(is_crowded, first), 60))
+        background.run(until(partial(leaves_unused, 4), 60))
+        assert "raylite rebalance" in first.command("status")["nodes"]["hints"][0]
         moment = time.monotonic()
         moved = first.command("rebalance")
         print(f"{moved} moved in {time.monotonic() - moment:.1f} s")
