@@ -76,7 +76,7 @@ _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
 @click.option(
     "--every-node",
     is_flag=True,
-    help="Start or stop a gateway on every live node, instead of only on this node.",
+    help="Start a gateway on every storage node, or stop the gateways of all nodes, instead of only on this node.",
 )
 @click.option(
     "--stop",
