@@ -7,7 +7,7 @@ import contextlib
 import os
 import sys
 import traceback
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -16,7 +16,7 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
-from raylite.actors.cluster import compatibility, nodes
+from raylite.actors.cluster import compatibility, drain_requests, nodes
 from raylite.actors.cluster.handle_cache import HandleCache
 from raylite.actors.cluster.locations import Locations, through_host
 from raylite.actors.cluster.ray_actors import actor as actor_of
@@ -375,6 +375,24 @@ class RayCluster(Calls):
         """See `Cluster.note_registry_members`."""
         await asked(nodes.remember_members, members)
 
+    async def draining(self) -> Mapping[str, bool]:
+        """See `Cluster.draining`."""
+        return await asked(drain_requests.draining)
+
+    async def request_drain(self, node: str, is_requested: bool) -> None:
+        """See `Cluster.request_drain`."""
+        await asked(drain_requests.set_requested, node, is_requested)
+
+    async def gateways(self) -> Sequence[str]:
+        """See `Cluster.gateways`."""
+        return await asked(named, "gateway:")
+
+    async def move_gateway(self, name: str, node: str) -> None:
+        """See `Cluster.move_gateway`."""
+        with contextlib.suppress(Error):  # a gateway that does not respond must go too
+            await self.call(name, "hand_over", node, seconds=limits.START_SECONDS + limits.CALL_SECONDS)
+        await self.kill(name)
+
     def directory(self, database_id: str, role: str) -> str:
         """See `Cluster.directory`."""
         return copy_directory(database_id, role)
@@ -395,6 +413,14 @@ def start_registry(plan: RegistryPlan, avoid: str = "") -> Any:
     config = PrimaryConfig(registry_id, REGISTRY_DATABASE, plan.members, plan.sites[0].region, directory)
     arguments = config, plan.settings, RaySurroundings(), cluster, plan.sites, plan.record.rebuilt
     return _start_guarded(Registry, REGISTRY, on_held_nodes(avoid=avoid), *arguments)
+
+
+def replace_registry(node: str) -> None:
+    """See `Statuses.replace_registry`. If this process dies midway, the registry's next caller starts it."""
+    plan, handle = nodes.recall(), find(REGISTRY)
+    if plan is not None and handle is not None and nodes.node_of(handle) == node:
+        ray.kill(handle, no_restart=True)
+        start_registry(plan, node)
 
 
 def start_routing(avoid: str = "", sites: Sequence[Site] = ()) -> Any:
@@ -424,6 +450,10 @@ class RayStatuses(RaySurroundings):
         """See `Statuses.report_lost`."""
         with contextlib.suppress(Error):
             await self.call(REGISTRY, "report_lost", actor)
+
+    async def replace_registry(self, node: str) -> None:
+        """See `Statuses.replace_registry`."""
+        await asked(replace_registry, node)
 
     async def keep_policy(self, policy: bytes) -> None:
         """See `Statuses.keep_policy`."""

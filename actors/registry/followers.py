@@ -102,6 +102,11 @@ class Surveyor:
         return self._serving
 
     @property
+    def has_surveyed(self) -> bool:
+        """Whether `sites` is current. Ray restarts a registry with the sites that its first process was given."""
+        return bool(self._virtual) or self._surveyed is not None
+
+    @property
     def draining(self) -> frozenset[str]:
         """The ids of the nodes that were draining at the last refresh. Empty if raylite has no other node to go to."""
         if all(node.draining for node in self._serving):

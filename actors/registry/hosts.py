@@ -77,6 +77,13 @@ class Hosts:
         for name in sorted({*await self._context.cluster.hosts(), *self._awake.hosts}):
             _ = self[name]
 
+    async def remove(self, name: str) -> None:
+        """Stop a host that has no guests, without a successor. Raises an `Error`."""
+        if guests := self._awake.load(name):
+            raise Unreachable(name, f"the host still has {guests:,} guests")
+        await self[name].stop()
+        del self._supervisors[name]
+
     def changed(self) -> None:
         """Tell the guests that wait for room to look again."""
         self._changed.set()
@@ -122,7 +129,8 @@ class Hosts:
 
     def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
-        return node_for_host(self._loads(region), ids, self._settings.config.hosts_per_node, head)
+        staying = [one for one in self._loads(region) if not self[one.name].is_draining]
+        return node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _loads(self, region: str) -> list[HostLoad]:
         return [one.load for one in self._supervisors.values() if one.region == region]
