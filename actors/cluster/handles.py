@@ -16,7 +16,7 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
-from raylite.actors.cluster import compatibility, drain_requests, nodes
+from raylite.actors.cluster import compatibility, drain_requests, head, nodes
 from raylite.actors.cluster.handle_cache import HandleCache
 from raylite.actors.cluster.locations import Locations, through_host
 from raylite.actors.cluster.ray_actors import actor as actor_of
@@ -35,7 +35,7 @@ from raylite.actors.cluster.ray_actors import (
 from raylite.actors.cluster.scheduling import on_held_nodes
 from raylite.actors.cluster.survey import followers_of
 from raylite.actors.core import messages as m
-from raylite.actors.executor import DaemonExecutor, to_daemon_thread
+from raylite.actors.executor import DaemonExecutor
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
@@ -94,7 +94,8 @@ async def call_process(
     try:
         async with asyncio.timeout(seconds):
             if (handle := _handles.get(actor)) is None:
-                handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
+                with head.watch.request():
+                    handle = await asyncio.get_running_loop().run_in_executor(_lookups, _found, actor)
                 _handles.put(actor, handle)
             guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `_start_guarded`
             reply = getattr(handle, method).remote(*arguments, **guard)
@@ -151,7 +152,9 @@ async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
     waiting = asyncio.ensure_future(reply)
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
-            if await asyncio.shield(_revival(registry)):
+            revival = _revival(registry)  # it needs Ray's head, and the reply does not
+            await asyncio.wait([waiting, revival], return_when=asyncio.FIRST_COMPLETED)
+            if revival.done() and revival.result():
                 raise Unreachable(
                     actor_in_words(REGISTRY), "the actor did not respond and has been restarted"
                 )
@@ -172,7 +175,14 @@ def _revival(registry: Any) -> asyncio.Task[bool]:
 
 
 async def _revive(registry: Any) -> bool:
-    plan = await to_daemon_thread(nodes.recall)
+    try:
+        return await _replace_hung_registry(registry)
+    except Unreachable:  # Ray's head is down, so no actor could start
+        return False
+
+
+async def _replace_hung_registry(registry: Any) -> bool:
+    plan = await asked(nodes.recall)
     if plan is None:
         return False
 
@@ -216,9 +226,18 @@ class RaySurroundings(Calls):
 
     async def endpoint(self, actor: str) -> Endpoint:
         """Where the actor of this name listens now; raises `Unreachable`."""
-        return await first_answer(
-            partial(self.call, actor, "endpoint", seconds=limits.CONNECT_SECONDS), actor
-        )
+        return await first_answer(partial(self._endpoint, actor), actor)
+
+    async def _endpoint(self, actor: str) -> Endpoint:
+        # A first call of an actor needs Ray's head. The routing actor has called every primary, replica and host.
+        if head.watch.is_slow and _handles.get(actor) is None and _handles.get(ROUTING) is not None:
+            return await remote(Routing, self.call, ROUTING, limits.CONNECT_SECONDS).endpoint_of(actor)
+        return await self.ask_endpoint(actor)
+
+    async def ask_endpoint(self, actor: str) -> Endpoint:
+        """See `Statuses.ask_endpoint`."""
+        found: Endpoint = await self.call(actor, "endpoint", seconds=limits.CONNECT_SECONDS)
+        return found
 
     async def process_of(self, actor: str, *, refresh: bool) -> str:
         """See `Surroundings.process_of`."""

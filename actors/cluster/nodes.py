@@ -20,15 +20,26 @@ import ray as _ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import compatibility, drain_requests, processes, ray_node, ray_private
+from raylite.actors.cluster import (
+    compatibility,
+    drain_requests,
+    processes,
+    ray_node,
+    ray_private,
+    restart_history,
+)
 from raylite.actors.cluster.founding import DataDirectory, Holding
+from raylite.actors.cluster.head import asked
+from raylite.actors.registry import restarts
 from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
+from raylite.policies.restarts import Cause
 from raylite.policies.system import (
     NAMESPACE,
     NO_REGION,
+    REGISTRY,
     STORAGE_LABEL,
     Node,
     NodeGoal,
@@ -391,13 +402,19 @@ class Process:
 
     async def is_running(self) -> bool:
         """See `Suspect.is_running`."""
-        return await asyncio.to_thread(is_running, self._handle)
+        return await asked(is_running, self._handle)
 
     async def replace(self) -> None:
         """See `Suspect.replace`."""
-        node = await asyncio.to_thread(node_of, self._handle)
+        await asked(self._replace)
+
+    def _replace(self) -> None:
+        node, is_first = node_of(self._handle), is_running(self._handle)  # many callers can notice one hang
         ray.kill(self._handle, no_restart=True)
-        await asyncio.to_thread(self._start_another, node)
+        self._start_another(node)
+        if is_first:
+            restarts.listeners.add(restart_history.add)  # this process may be a client
+            restarts.report(REGISTRY, Cause.HUNG)
 
 
 def connect(address: str, options: dict[str, Any]) -> None:
