@@ -48,7 +48,7 @@ class LoadingEngine(TableEngine):
         trace.start_loading(seconds, refusal, load.check, keeps_results=load.keeps_results)
         self._points.is_schema_checked = False
         transaction = FileTransaction(
-            connection, self._authorizer, self._internal, self._run_script, trace.skip
+            connection, self._authorizer, self._internal, self._run_file_statement, trace.skip
         )
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
@@ -58,10 +58,12 @@ class LoadingEngine(TableEngine):
         connection.set_authorizer(transaction.authorize)
         self._cursor.set_exec_trace(before_statement)
         problem: Error | None = None
-        line, changes = None, connection.total_changes()
+        line, changes = None, self._feed.store.total_changes()
         try:
             if refusal is not None:
                 raise refusal.with_traceback(None)
+            self._feed.refresh()
+            self._feed.start_transaction()
             transaction.begin()
             for statement in _statements(load):
                 line = statement.line
@@ -69,6 +71,7 @@ class LoadingEngine(TableEngine):
                 line, load.done, load.statements = None, statement.end, trace.loaded
                 load.check()
             line = 0
+            self._feed.flush()
             transaction.commit()
             if self._commits.settle():
                 mark_changed(trace.done)
@@ -127,7 +130,7 @@ class LoadingEngine(TableEngine):
         return Execution([], True)
 
     def _count(self, load: Load, changes_before: int) -> None:
-        load.changes = self._connection.total_changes() - changes_before
+        load.changes = self._feed.store.total_changes() - changes_before
         load.rows_read = self._trace.scanned
         load.last_row_id = self._connection.last_insert_rowid()
         load.size_after = self._size.bytes_now()
@@ -149,6 +152,7 @@ class LoadingEngine(TableEngine):
         self._commit_told()
 
     def _commit_told(self) -> None:
+        self._feed.invalidate()
         self._points.is_schema_checked = False
         self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
         self._commits.settle()
