@@ -13,6 +13,7 @@ from contextlib import suppress
 from raylite.actors import log, threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
+from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.rebuild import history_of
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
@@ -37,7 +38,7 @@ from raylite.policies.errors import (
     UnsupportedVersion,
 )
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import Settings
+from raylite.policies.system import Settings, copy_directory
 
 _FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
 _FORMER_PAUSE_SECONDS = 0.25
@@ -70,6 +71,10 @@ class Follower(Service):
         """Where this follower listens, once its journal is open, or it is known that a full disk prevents that."""
         await self._tried.wait()
         return await super().endpoint()
+
+    async def prefetch(self, database_id: str) -> None:
+        """Download a database for a primary that is about to move to this node. See `prefetch`."""
+        await prefetch(self.settings, database_id, self.place(copy_directory(database_id, "primary")))
 
     # Requests
 
