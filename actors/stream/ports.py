@@ -27,10 +27,9 @@ def listen(host: str, ports: range) -> socket.socket:
             return socket.create_server((host, ports[index % len(ports)]), family=family)
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
-                raise Unreachable(
-                    _describe(host, ports), f"cannot listen: {describe_cause(error)}"
-                ) from error
-    raise Unreachable(_describe(host, ports), "no port is free", _ADVICE)
+                reason = f"cannot listen in {_describe(ports)}: {describe_cause(error)}"
+                raise Unreachable(f"node {host}", reason) from error
+    raise Unreachable(f"node {host}", f"no port is free in {_describe(ports)}", _ADVICE)
 
 
 def check_free(host: str, ports: range, count: int) -> None:
@@ -42,9 +41,9 @@ def check_free(host: str, ports: range, count: int) -> None:
             except Unreachable as error:
                 if error.advice != _ADVICE:
                     raise
-                reason = f"raylite needs {count} free ports to start, and found {free}"
-                raise Unreachable(_describe(host, ports), reason, _ADVICE) from None
+                reason = f"raylite needs {count} free ports to start, and found {free} in {_describe(ports)}"
+                raise Unreachable(f"node {host}", reason, _ADVICE) from None
 
 
-def _describe(host: str, ports: range) -> str:
-    return f"the port range {ports[0]}-{ports[-1]} (`actor_ports`) on {host}"
+def _describe(ports: range) -> str:
+    return f"actor_ports={ports[0]}-{ports[-1]}"

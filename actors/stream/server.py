@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Generic, TypeVar, cast
 
-from raylite.actors import log, machine
+from raylite.actors import machine
 from raylite.actors.machine import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
@@ -148,8 +148,6 @@ class Server:
         try:
             listener = listen(host, ports)
         except Unreachable as error:
-            if self._port_error is None:
-                log.note(log.Event("problem", error.summary))
             self._port_error = error
             return False
         await self._listen(host, tls, sock=listener)
@@ -170,6 +168,12 @@ class Server:
         if self._port_error is not None:
             raise copy(self._port_error)
         return self._endpoint
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Why the server does not listen, for its actor's status."""
+        error = self._port_error
+        return () if error is None else (f"{error.summary}. {error.advice}",)
 
     @property
     def connections(self) -> frozenset[Connection]:

@@ -67,9 +67,11 @@ class ConnectionPool:
             return connection
         try:
             return await asyncio.wait_for(self.connection(actor), seconds)
-        except (Unreachable, TimeoutError):
+        except (Unreachable, TimeoutError) as error:
             self._round_trips.forget(actor)
-            raise Unreachable(actor, "the attempt to connect to this actor failed or timed out") from None
+            # The summary would show the node's address to HTTP clients.
+            outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
+            raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
 
     async def connection(self, actor: str) -> Connection:
         """As `acquire`, without a timeout. Waiters share one dial, which outlives a cancelled waiter."""

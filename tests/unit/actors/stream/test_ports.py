@@ -45,7 +45,7 @@ def test_every_port_is_used_before_the_range_is_exhausted():
         taken = [stack.enter_context(ports.listen(HOST, allowed)) for _ in allowed]
         assert sorted(one.getsockname()[1] for one in taken) == list(allowed)
         with pytest.raises(
-            Unreachable, match=f"{allowed[0]}-{allowed[-1]}.*no port is free.*--set actor_ports"
+            Unreachable, match=f"no port is free in actor_ports={allowed[0]}-{allowed[-1]}.*--set actor_ports"
         ):
             ports.listen(HOST, allowed)
         taken[0].close()
