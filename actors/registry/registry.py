@@ -21,6 +21,8 @@ from raylite.actors.registry.catalogue import Catalogue
 from raylite.actors.registry.catalogue_primary import CataloguePrimary, PrimaryMethods
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.deletion import Deletion
+from raylite.actors.registry.draining import Drains
+from raylite.actors.registry.evacuation import Evacuation
 from raylite.actors.registry.followers import Enlistment, FollowerCalls, Surveyor
 from raylite.actors.registry.hibernation import Hibernation
 from raylite.actors.registry.host_supervisor import HostSupervisor
@@ -34,6 +36,7 @@ from raylite.actors.registry.rebuilding import Rebuilding
 from raylite.actors.registry.reconciler import Reconciler
 from raylite.actors.registry.removal import ColdRemoval, Removal
 from raylite.actors.registry.reports import FailureReports
+from raylite.actors.registry.retirement import Retirement
 from raylite.actors.registry.supervision import Supervision
 from raylite.actors.registry.tokens import TokenBook, TokenMethods
 from raylite.actors.registry.upkeep import Upkeep
@@ -43,6 +46,7 @@ from raylite.actors.service import Surroundings
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
 from raylite.policies.config import extra_takeover_seconds
+from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -162,6 +166,16 @@ class Registry(TokenMethods, PrimaryMethods):
         self._open_error: StorageFull | UnsupportedVersion | None = None
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
         self._upkeep = Upkeep(databases, reconciler, surveyor, self._publication, self._removal, hold)
+        self._drains = Drains(
+            primary,
+            surveyor,
+            Evacuation(databases, moves, hosts, surveyor, self._publication, cluster, settings, hold),
+            Retirement(primary, databases, surveyor, self._waking, self._hibernation, cluster),
+            self._audit,
+            cluster,
+            settings,
+            self._upkeep.survey_soon,
+        )
         hold(self._upkeep.survey())
 
     def fence(self) -> None:
@@ -230,6 +244,7 @@ class Registry(TokenMethods, PrimaryMethods):
             self._upkeep.remove_deleted(self.primary.time_us),
             self._cold_removal.run(),
             self._audit.run(),
+            self._drains.run(),
         ):
             self.primary.hold(task)
 
@@ -305,9 +320,10 @@ class Registry(TokenMethods, PrimaryMethods):
                 await self._wait_until_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
-        return await self._overviews.build(
+        overview = await self._overviews.build(
             self._id, self.primary.members, self._hosts.names, has_quorum=has_quorum
         )
+        return self._drains.described(overview)
 
     # Changing databases
 
@@ -503,6 +519,27 @@ class Registry(TokenMethods, PrimaryMethods):
         """Send the whole routing table to the routing actor, which has none after its restart."""
         await self.ready()
         await self._publication.publish()
+
+    # Draining
+
+    async def drain(self, node: str) -> DrainStatus:
+        """Start to take raylite off a node, and return the progress. Safe to repeat.
+
+        Raises:
+            NotAllowed: raylite has no other node.
+        """
+        await self.ready()
+        return await self._drains.request(node)
+
+    async def drain_status(self, node: str) -> DrainStatus | None:
+        """Return the progress of a node's drain, or None for a live node that does not drain."""
+        await self.ready()
+        return await self._drains.status(node)
+
+    async def undrain(self, node: str) -> None:
+        """Let raylite use a node again. Safe to repeat. Raises `NotAllowed` if Ray drains the node."""
+        await self.ready()
+        await self._drains.undo(node)
 
     # Failure reports
 

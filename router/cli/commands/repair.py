@@ -1,4 +1,4 @@
-"""The commands that repair databases and their followers."""
+"""The commands that repair databases and their followers, and that drain a node."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from raylite.policies import limits
 from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     data_option,
@@ -187,3 +188,51 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
 
     with joined(data_dir) as session:
         reports.replaced(session.rebalance(), as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite drain 10.0.3.17",
+        "# Start the drain without waiting for it",
+        "raylite drain 3f9c2a --timeout 0",
+        "raylite drain 3f9c2a --undo",
+    ],
+)
+@argument("node", "The Ray node: its id, a unique prefix of the id, its IP address or its host name.")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(0),
+    default=limits.DRAIN_WAIT_SECONDS,
+    metavar="SECONDS",
+    help="The time to wait. With 0, the command starts the drain and prints its state.  "
+    f"[default: {limits.DRAIN_WAIT_SECONDS:g}]",
+)
+@click.option(
+    "--undo", is_flag=True, help="Let raylite use the node again. Moved databases stay where they are."
+)
+@data_option
+@json_option
+def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json: bool) -> None:
+    """Move raylite off a node, so that you can stop the node.
+
+    raylite moves its actors to other nodes, and replaces the node's followers in every database. Writes continue
+    meanwhile. raylite does the same by itself when Ray drains a node, for example after a spot notice.
+
+    The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
+    continues in the background, and you can repeat the command. See docs/operations/draining.md.
+    """
+    from raylite.router.cli.progress import steps
+    from raylite.router.client.draining import drain_node, undrain_node
+
+    with joined(data_dir):
+        if undo:
+            undrain_node(node)
+            output.show({"node": node, "state": "available"}, as_json=as_json)
+            return
+        with steps(f"Node {node}") as step:
+            status = drain_node(node, timeout=timeout, progress=lambda now: step(now.summary))
+        facts: dict[str, object] = {"node": status.node, "state": "drained" if status.done else "draining"}
+        if as_json or not status.done:
+            facts |= {"actors": status.actors, "databases": status.databases, "problem": status.problem}
+        output.show(facts, as_json=as_json)

@@ -23,6 +23,8 @@ HARMLESS = (
 WAKING = ("registry killed", "bucket away", "bucket refuses", "bucket slow")
 """The registry wakes it, and its primary may start where the database has no files."""
 OF_HOSTS = ("guest crashed", "host killed", "host stopped")
+DRAINS = 0.3
+"""The share of runs with harmful faults in which nodes are also drained."""
 DISKS = 2
 """At most so many followers lose what they have: more than two of five may lose acknowledged writes."""
 
@@ -34,6 +36,7 @@ class Faults:
         self.happened: Counter[str] = Counter()
         self._system, self._chance = system, chance
         self._disks: set[str] = set()
+        self._drains: asyncio.Task[None] | None = None
         self._moments: dict[str, Callable[[str], bool]] = {
             "change of members cut": self._changes,
             "founding missed": self._lacks_members,
@@ -77,6 +80,9 @@ class Faults:
         for kind in kinds:
             if kind in self._moments:
                 self._later(self._chance.uniform(0, 6), partial(self._await, kind))
+        draining = Random(f"drains {self._system.seed}")
+        if not {*kinds} <= {*HARMLESS} and draining.random() < DRAINS:
+            self._drains = self._system.driver("drainer", "enam").start(self._drain_nodes(draining))
         others = [kind for kind in kinds if kind in self._kinds] or ["follower killed"]
         for _ in range(times):
             await asyncio.sleep(self._chance.uniform(0.05, 2.5))
@@ -87,6 +93,9 @@ class Faults:
     def end(self) -> None:
         """Everything is whole again."""
         system = self._system
+        if self._drains is not None:
+            self._drains.cancel()
+        system.drains.clear()
         system.network.heal()
         system.bucket.error, system.bucket.seconds = None, 0.02
         for node in system.nodes.values():
@@ -98,6 +107,18 @@ class Faults:
         for actor in system.actors.values():
             if actor.process is not None and actor.process.alive:
                 actor.process.resume()
+
+    async def _drain_nodes(self, chance: Random) -> None:
+        """Drain one or two nodes at a time, and undo each drain at any stage."""
+        system = self._system
+        for _ in range(3):
+            await asyncio.sleep(chance.uniform(0, 3))
+            used = [actor.node.name for actor in system.actors.values()]
+            system.drains.update(dict.fromkeys(chance.sample(used, chance.choice((1, 1, 2))), False))
+            self._note(f"draining {', '.join(system.drains)}")
+            self.happened["node drained"] += 1
+            await asyncio.sleep(chance.uniform(0.5, 15))
+            system.drains.clear()
 
     def _later(self, seconds: float, work: Callable[[], object]) -> None:
         self._system.loop.call_later(seconds, work, context=contextvars.Context())

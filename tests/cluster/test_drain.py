@@ -1,0 +1,155 @@
+"""Real Ray nodes are drained under load, by the command and by Ray's own notice, and are then killed."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from itertools import count
+from pathlib import Path
+
+import pytest
+from tests.cluster.several_nodes import NODES, SeveralNodes
+
+import raylite
+from raylite.actors.cluster import gateways, handles, nodes, ray_actors, ray_node
+from raylite.actors.cluster.gateways import Listen
+from raylite.actors.registry.audit import followers_of
+from raylite.router.client import api
+from raylite.router.client.background import background
+from raylite.router.gateway.gateway import Gateway
+
+
+class Load:
+    """Writes to databases, each 20 times a second, and records every failure."""
+
+    def __init__(self) -> None:
+        self.written: dict[str, int] = {}
+        self.failures: list[Exception] = []
+        self.longest_seconds = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_stopping = False
+
+    async def add(self, name: str, region: str, placement: str, *, is_busy: bool = True) -> None:
+        await api.create_database(name, location_hint=region, replication=region, placement=placement)
+        database = await raylite.connect_async(name)
+        await database.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (0)")
+        self.written[name] = 1
+        if is_busy:
+            self._tasks.append(asyncio.create_task(self._write(name, database)))
+
+    async def stop(self) -> None:
+        self._is_stopping = True
+        await asyncio.gather(*self._tasks)
+
+    def check(self) -> None:
+        assert not self.failures
+        for name, rows in self.written.items():
+            found = raylite.connect(name).prepare("SELECT n FROM t ORDER BY n").raw()
+            assert [row[0] for row in found] == [*range(rows)], name
+
+    async def _write(self, name: str, database: raylite.AsyncDatabase) -> None:
+        for number in count(1):
+            began = time.monotonic()
+            try:
+                await database.prepare("INSERT INTO t VALUES (?)").bind(number).run()
+            except raylite.Error as error:
+                self.failures.append(error)
+            self.written[name] = number + 1
+            self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
+            if self._is_stopping:
+                return
+            await asyncio.sleep(0.05)
+
+
+def until(condition: Callable[[], object], seconds: float = 90.0) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.5)
+
+
+def registry(method: str, *arguments: object):
+    return background.run(handles.call("registry", method, *arguments, seconds=30))
+
+
+def actors_on(node: str) -> list[str]:
+    found = {name: ray_actors.find(name) for name in ray_actors.named("")}
+    return [name for name, handle in found.items() if handle is not None and nodes.node_of(handle) == node]
+
+
+def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[str, str]:
+    """Give that node a dedicated, a hosted and a hibernating database. Return its name and its id."""
+    name, node = cluster.where("registry"), nodes.node_of(ray_actors.find("registry"))
+    assert name != "a", "the test cannot kill the head"
+    background.run(load.add(f"idle-{name}", NODES[name], "shared", is_busy=False))
+    background.run(load.add(f"guest-{name}", NODES[name], "shared"))
+    background.run(load.add(f"own-{name}", NODES[name], "dedicated"))
+    until(lambda: registry("lookup", f"idle-{name}").asleep)
+    until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node))
+    there = actors_on(node)
+    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").host} <= {*there}
+    assert {*followers_of(registry("lookup", f"idle-{name}").members)} & {*there}
+    return name, node
+
+
+def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
+    for database in load.written:
+        assert not followers & {*followers_of(registry("lookup", database).members)}
+    assert not followers & {*followers_of(nodes.recall().members)}
+    cluster.lose(name)
+    before = dict(load.written)
+    until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))
+    assert not load.failures
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+@pytest.mark.timeout(480)
+def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_path: Path) -> None:
+    cluster, load = SeveralNodes(tmp_path, "ace", hibernate=3), Load()
+    try:
+        name, node = fill_the_node_of_the_registry(cluster, load)
+        listen = Listen("0.0.0.0", free_port(), NODES[name])  # a gateway on loopback would only be stopped
+        background.run(gateways.start(Gateway, node, listen, api.settings()))
+        followers, began = {one for one in actors_on(node) if one.startswith("follower:")}, time.monotonic()
+        assert cluster.command("drain", node[:8], "--timeout", "0")["state"] == "draining"
+        assert raylite.drain_node(node, timeout=120).done
+        print(f"drained by the command in {time.monotonic() - began:.1f} s")
+        assert actors_on(node) == []
+        (successor,) = background.run(gateways.all_names())
+        assert background.run(handles.call(successor, "status")).state == "serving"
+        background.run(gateways.stop(successor))
+        status = cluster.command("status")
+        assert (status["missing"], [one["node"] for one in status["drains"]]) == ([], [node])
+        raylite.undrain_node(node)
+        until(lambda: {*actors_on(node)} == followers)
+        assert cluster.command("drain", node)["state"] == "drained"
+        kill_and_check(cluster, load, name, followers)
+
+        name, node = fill_the_node_of_the_registry(cluster, load)
+        followers, began = {one for one in actors_on(node) if one.startswith("follower:")}, time.monotonic()
+        notice = ["--address", nodes.address(), "--node-id", node, "--deadline-remaining-seconds", "120"]
+        reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "spot"]
+        subprocess.run([*ray_node.RAY_COMMAND, "drain-node", *notice, *reason], check=True, timeout=60)
+        until(lambda: not actors_on(node), 120)
+        print(f"drained by Ray's notice in {time.monotonic() - began:.1f} s")
+        kill_and_check(cluster, load, name, followers)
+        with pytest.raises(raylite.NotAllowed, match="no other node"):
+            raylite.drain_node(nodes.own_node())
+        background.run(load.stop())
+        print(f"{sum(load.written.values())} writes, the longest in {load.longest_seconds:.1f} s")
+        load.check()
+    finally:
+        cluster.stop()
+
+    cluster = SeveralNodes(tmp_path, "a")
+    try:
+        load.check()
+    finally:
+        cluster.stop()
