@@ -119,11 +119,6 @@ class FeedReader:
         self._is_at_end = False
         self._bookmark = self.served_by = ""
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether a reader that does not follow has read its last page."""
-        return self._is_at_end and not self._follow
-
     async def read(self, wait_seconds: float) -> list[Change]:
         """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
         until = boottime() + wait_seconds

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
 from collections import deque
 from typing import NoReturn, Self
 
-from raylite.actors.machine import boottime
-from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, Unreachable
 from raylite.router.client.askers import Asker
 from raylite.router.client.background import background
@@ -35,6 +35,7 @@ class _Changes:
         self._database = asker.router.name
         self._idle_seconds = math.inf if idle_timeout is None else idle_timeout
         self._unread: deque[Change] = deque()
+        self._waiting: asyncio.Task[None] | None = None
         self._is_closed = False
         self.cursor = after
 
@@ -53,13 +54,33 @@ class _Changes:
         return self._reader.served_by
 
     async def _fill(self, seconds: float) -> None:
-        """Wait for changes in turns, so that `close` ends the wait."""
-        until = boottime() + seconds
-        while not (self._unread or self._is_closed or self._reader.has_ended):
-            left = max(0.0, until - boottime())
-            self._unread += await self._reader.read(min(left, limits.WATCH_POLL_SECONDS))
-            if boottime() >= until:
-                return
+        """Wait for unread changes, for at most `seconds` and until `close`."""
+        if self._unread or self._is_closed:
+            return
+        if self._waiting is not None:
+            raise ParameterError(
+                "another thread or task is already waiting for this iterator's next change",
+                "Call `changes()` once for each consumer.",
+            )
+        waiting = self._waiting = asyncio.create_task(self._read(seconds))
+        try:
+            await asyncio.wait([waiting])
+        finally:
+            self._waiting = None
+            waiting.cancel()
+            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        if not self._is_closed:
+            waiting.result()
+
+    async def _read(self, seconds: float) -> None:
+        if not self._is_closed:  # a `close` on another thread may have missed this task
+            self._unread += await self._reader.read(seconds)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        if (waiting := self._waiting) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                waiting.get_loop().call_soon_threadsafe(waiting.cancel)
 
     def _take(self) -> Change | None:
         if self._is_closed or not self._unread:
@@ -98,8 +119,8 @@ class Changes(_Changes):
         return change
 
     def close(self) -> None:
-        """End the iteration. Any thread may call this. A loop that is waiting ends within a few seconds."""
-        self._is_closed = True
+        """End the iteration, even if another thread is waiting for the next change. Safe to repeat."""
+        self._close()
 
 
 class AsyncChanges(_Changes):
@@ -135,4 +156,4 @@ class AsyncChanges(_Changes):
 
     async def close(self) -> None:
         """End the iteration. See `Changes.close`."""
-        self._is_closed = True
+        self._close()
