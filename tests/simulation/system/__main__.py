@@ -58,7 +58,7 @@ def _one(run: Played) -> int:
 def _many(given: argparse.Namespace, scenario: Scenario) -> int:
     began, steps, faults, writes = time.monotonic(), Counter[str](), Counter[str](), Counter[str]()
     failed: list[Played] = []
-    runs = 0
+    runs = changes = 0
     seeds = range(given.seed, given.seed + given.seeds)
     with multiprocessing.get_context("fork").Pool(given.processes) as pool:
         for run in pool.imap_unordered(partial(played, scenario), seeds):
@@ -72,8 +72,9 @@ def _many(given: argparse.Namespace, scenario: Scenario) -> int:
                 steps.update(run.found.steps)
                 faults.update(run.found.faults)
                 writes.update({told: getattr(run.found, told) for told in TOLD})
+                changes += run.found.changes
     outcomes = ", ".join(f"{writes[told]} {told}" for told in TOLD)
-    print(f"{runs} seeds in {time.monotonic() - began:.0f} s: writes {outcomes}")
+    print(f"{runs} seeds in {time.monotonic() - began:.0f} s: writes {outcomes}; {changes} changes checked")
     for what, counted in (("steps", steps), ("faults", faults)):
         shares = ", ".join(
             f"{kind} {100 * times // max(1, runs)}%" for kind, times in sorted(counted.items())

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.watcher import Watcher
@@ -52,13 +53,17 @@ EXPECTED = ("Unreachable", "StorageFull", "StorageFailed")
 
 
 class Report(msgspec.Struct):
-    """What a run had. acknowledged, refused, unknown: writes of its sessions, by what these were told."""
+    """What a run had. acknowledged, refused, unknown: writes of its sessions, by what these were told.
+
+    changes: how many changes the consumer of the feed has checked.
+    """
 
     steps: list[str]
     faults: list[str]
     acknowledged: int
     refused: int
     unknown: int
+    changes: int
 
 
 async def everything(system: System, hosted_share: float = HOSTED) -> Report:
@@ -90,6 +95,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
     tenants = [Ledger(f"tenant-{number}") for number in range(8)] if "full hosts" in steps else []
     numbers = count(1)
     watcher = Watcher(system, ledgers[0], calm=calm)
+    consumer = Consumer(system, ledgers[0], rests=rests)
 
     async with asyncio.TaskGroup() as group:
 
@@ -136,10 +142,12 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
         if tenants:
             visitor = Random(f"tenants {system.seed}")
             use("visitor", "weur", lambda driver: visit_tenants(driver, tenants, visitor, 16))
+        group.create_task(consumer.written())
         group.create_task(faults.run(kinds, FAULTS))
 
     faults.end()
     await _until_well(system, ledgers)
+    await consumer.finish()
     await watcher.finish()
     await _check_tenants(system, tenants)
     if worn:
@@ -152,6 +160,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
         sum(len(one.acknowledged) for one in ledgers),
         sum(len(one.refused) for one in ledgers),
         sum(len(one.unknown) for one in ledgers),
+        consumer.checked,
     )
 
 
