@@ -111,6 +111,17 @@ class SessionAsker:
         read = self.read(mode, statements, 0.0)
         if read is not None:
             return read
+        return asked_of(await self.submit(Query, mode, statements, left, permit))
+
+    async def submit(
+        self,
+        build: Callable[..., Query],
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        left: float,
+        permit: WritePermit | None,
+    ) -> Reply:
+        """As `ask`, but return a failure as a reply. `build` creates the query from the fields of `Query`."""
         if not self._lock.try_acquire():
             left = await self._lock.acquire(left)
         if self.doubts:
@@ -120,7 +131,7 @@ class SessionAsker:
                 self._lock.release()
                 raise
         state = self.state
-        query = Query(
+        query = build(
             self.database_id, mode, statements, state.text, left, state.needs_primary,
             dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
         )  # fmt: skip
@@ -131,16 +142,16 @@ class SessionAsker:
             raise
         request.reply.add_done_callback(partial(self._ended, request))
         try:
-            asked = asked_of(await asyncio.shield(request.reply))
+            reply = await asyncio.shield(request.reply)
         except asyncio.CancelledError:
             if request.query.key and not request.reply.done():
                 self.lose(request.query)
             request.cancel()
             self.abandoned = request.reply
             raise
-        if self._foreign is not None:
+        if self._foreign is not None and isinstance(reply.answer, Answer):
             raise self._foreign
-        return asked
+        return reply
 
     def read_query(self, statement: Statement, seconds: float) -> Query:
         """Return a read with the session's dialect, permissions and counters, but without its bookmark."""

@@ -27,6 +27,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.router.client.askers import Asker
+from raylite.router.client.calls.api import AsyncCalls
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.feed import AsyncFeedReads
 from raylite.router.client.parameters import checked, counted, seconds_of
@@ -39,7 +40,7 @@ T = TypeVar("T")
 _NAME_BYTES: Final = 16
 
 
-class AsyncSession(AsyncFeedReads):
+class AsyncSession(AsyncFeedReads, AsyncCalls):
     """The asyncio version of `Session`: a sequence of queries with sequential consistency.
 
     Tasks on the same event loop may share a session. The session runs one query at a time, in the order of the calls.
