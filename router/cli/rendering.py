@@ -240,9 +240,9 @@ def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator
 
 
 def _json_lines(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    keys = [f"{_json_value(name)}: " for name in _unique(layout.columns)]
+    keys = [f"{json_value(name)}: " for name in _unique(layout.columns)]
     for row in rows:
-        yield "{" + ", ".join(key + _json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
+        yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
 
 
 def _json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
@@ -257,7 +257,8 @@ def _json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
 _encode: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
-def _json_value(value: Value) -> str:
+def json_value(value: Value) -> str:
+    """Return a value as exact JSON that is safe for a terminal. A blob is in base64."""
     if isinstance(value, str):
         return escape_json(_encode(value))
     if isinstance(value, bytes):

@@ -1,0 +1,94 @@
+"""Prints a change feed for `raylite tail`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+from collections.abc import Mapping, Sequence
+from typing import IO, Final
+
+import msgspec
+
+from raylite.policies.errors import Error, Invalid
+from raylite.policies.feed import folded
+from raylite.policies.query import Value
+from raylite.router.cli import output
+from raylite.router.cli.escaping import escape
+from raylite.router.cli.progress import console
+from raylite.router.cli.rendering import display, json_value
+from raylite.router.client.feed import Change
+from raylite.router.client.feed_filter import NOW, TableFilter
+from raylite.router.client.moments import as_text
+from raylite.router.client.sync import Database
+
+_PIPE_CHECK_SECONDS: Final = 1.0
+"""How soon the command notices a closed pipe while no changes arrive."""
+
+
+def print_changes(
+    database: Database, tables: Sequence[str], after: str | None, *, follow: bool, as_json: bool
+) -> None:
+    """Print changes until the feed ends, the user interrupts, or the reader of the pipe has gone."""
+    file, chosen = console.file, TableFilter(tables)
+    line = _json_line if as_json or not file.isatty() else _text_line
+    session, printed = database.with_session("first-primary"), after or ""
+    if (info := database.change_feed()).tables:
+        recorded = {folded(name) for name in info.tables}
+        for name in (one for one in tables if folded(one) not in recorded):
+            output.note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
+    if after == NOW:
+        after = printed = info.cursor or ""
+    feed = session.changes(after or None, follow=follow, idle_timeout=_PIPE_CHECK_SECONDS if follow else None)
+    try:
+        while not _is_closed(file) and ((change := next(feed, None)) is not None or follow):
+            for passed in chosen.apply([] if change is None else [change]):
+                print(line(passed), file=file, flush=True)
+            printed = chosen.cursor or printed
+    except BrokenPipeError:
+        with open(os.devnull, "w") as nowhere:  # Python flushes the file again at exit
+            os.dup2(nowhere.fileno(), file.fileno())
+    except (KeyboardInterrupt, Error) as error:
+        if printed and not isinstance(error, Invalid):
+            output.note(f"To continue, run the command with --after {printed}")
+        if isinstance(error, Error):
+            raise
+
+
+def _is_closed(file: IO[str]) -> bool:
+    with contextlib.suppress(OSError):  # the file has no descriptor
+        poller = select.poll()
+        poller.register(file.fileno(), 0)
+        return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
+    return False
+
+
+def _json_line(change: Change) -> str:
+    return _json(msgspec.structs.asdict(change))
+
+
+def _json(value: Value | Mapping[str, object] | Sequence[object] | object) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{json_value(key)}: {_json(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_json, value)) + "]"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    assert value is None or isinstance(value, int | float | str | bytes), "a change holds nothing else"
+    return json_value(value)
+
+
+def _text_line(change: Change) -> str:
+    old, new = change.old or {}, change.new or {}
+    if change.op == "gap":
+        details = "changes are missing, because the table was not recorded for a while"
+    elif change.op == "schema":
+        details = escape(change.sql or str((new or old).get("sql", "")))
+    else:
+        details = ", ".join(
+            f"{escape(name)}={display(old[name])} -> {display(value)}"
+            if old.get(name, value) != value
+            else f"{escape(name)}={display(value)}"
+            for name, value in (new or old).items()
+        )
+    return f"{as_text(change.time_us)}  {change.op:6}  {escape(change.table)}  {details}"
