@@ -192,6 +192,13 @@ class Service:
             return own
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
+    def port_problems(self) -> tuple[str, ...]:
+        """Return why the actor does not listen, if it waits for a free port. A host reports for its guests."""
+        server = self._server
+        if self.hosting is not None or not server.done() or server.cancelled() or server.exception():
+            return ()
+        return server.result().problems
+
     def place(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
         return node_directory(self.settings.data_dir, self.settings.virtual) / directory

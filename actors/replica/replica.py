@@ -316,7 +316,7 @@ class Replica(Service):
         """How this replica is."""
         following, copy = self._following, self._copy
         connected = following is not None and following.connection is not None
-        problems = () if connected else ("no connection to the primary",)
+        problems = self.port_problems() + (() if connected else ("no connection to the primary",))
         if copy.full is not None:
             problems = (
                 *problems,
