@@ -18,7 +18,7 @@ from raylite.router.cli.commands.http import serve, token
 from raylite.router.cli.commands.lifecycle import demo, down, up
 from raylite.router.cli.commands.migrations import migrations
 from raylite.router.cli.commands.monitoring import cancel, insights, queries, status, top, ui
-from raylite.router.cli.commands.repair import rebalance, recover, replace_follower, resolve
+from raylite.router.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
 from raylite.router.cli.commands.shell import shell
 from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
@@ -31,7 +31,7 @@ SECTIONS: Final = {
     "Import and export": (import_, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify),
     "Monitoring": (status, top, ui, queries, cancel, insights),
-    "Repair": (recover, resolve, replace_follower, rebalance),
+    "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API": (serve, token),
     "Development": (simulate,),
 }

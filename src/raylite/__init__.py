@@ -47,6 +47,7 @@ from raylite.router.client import exit_order as _exit_order  # noqa: F401 - it t
 
 if TYPE_CHECKING:
     from raylite.policies.config import Config
+    from raylite.policies.draining import DrainStatus
     from raylite.policies.node_report import HeldNode, NodeReport
     from raylite.policies.status import Restored, TimeSpan, Verified
     from raylite.router.client.api import (
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     )
     from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.router.client.draining import drain_node, undrain_node
     from raylite.router.client.feed import FeedInfo
     from raylite.router.client.feed_reader import Change
     from raylite.router.client.feed_snapshot import AsyncSnapshot
@@ -82,6 +84,7 @@ if TYPE_CHECKING:
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
     "policies.config": ("Config",),
+    "policies.draining": ("DrainStatus",),
     "policies.node_report": ("HeldNode", "NodeReport"),
     "policies.status": ("Restored", "TimeSpan", "Verified"),
     "router.client.api": (
@@ -96,6 +99,7 @@ _LAZY: Final = {
     ),
     "router.client.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "router.client.draining": ("drain_node", "undrain_node"),
     "router.client.held_nodes": ("held_nodes",),
     "router.client.live_queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
     "router.client.feed": ("FeedInfo",),
@@ -141,6 +145,7 @@ __all__ = [
     "DatabaseInfo",
     "DatabaseNotFound",
     "DrainIncomplete",
+    "DrainStatus",
     "Error",
     "Exported",
     "FeedInfo",
@@ -192,6 +197,7 @@ __all__ = [
     "connect",
     "connect_async",
     "delete_database",
+    "drain_node",
     "errors",
     "held_nodes",
     "init",
@@ -201,6 +207,7 @@ __all__ = [
     "read_sql",
     "set_routing_policy",
     "shutdown",
+    "undrain_node",
     "write_dataset",
 ]
 
