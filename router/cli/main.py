@@ -21,13 +21,14 @@ from raylite.router.cli.commands.monitoring import cancel, insights, queries, st
 from raylite.router.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
 from raylite.router.cli.commands.shell import shell
 from raylite.router.cli.commands.simulate import simulate
+from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_
 from raylite.router.cli.help import Group
 
 SECTIONS: Final = {
     "Start and stop": (up, down, demo),
-    "Databases": (create, list_, info, shell, execute, migrations, placement, delete, undelete),
+    "Databases": (create, list_, info, shell, execute, tail, migrations, placement, delete, undelete),
     "Import and export": (import_, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify),
     "Monitoring": (status, top, ui, queries, cancel, insights),
