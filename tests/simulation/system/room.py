@@ -19,6 +19,7 @@ from typing import Any
 
 import apsw
 import msgspec
+from tests.simulation.system.function_processes import SimulatedChild
 from tests.simulation.system.loop import running
 from tests.simulation.system.machines import Vfs, closed_with_its_process
 from tests.simulation.system.network import Connected
@@ -27,6 +28,7 @@ from tests.simulation.system.system import System
 
 from raylite.actors import log as event_log
 from raylite.actors import machine
+from raylite.actors.calls import process as function_process
 from raylite.actors.cold.object_store import OPENERS
 from raylite.actors.replica import near
 from raylite.actors.replica.near import NearCopy
@@ -116,6 +118,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     near.this_boot = lambda: bytes(36)
+    function_process.start = SimulatedChild
     NearCopy.find = _found  # type: ignore[method-assign]
     NearCopy.read = _read_and_released  # type: ignore[assignment, method-assign]
     directory = Path(

@@ -1,0 +1,90 @@
+"""Simulated processes for functions. The real `Runner` runs on a simulated thread, behind a pipe in memory."""
+
+from __future__ import annotations
+
+import pickle
+import signal
+from collections import Counter
+
+from raylite.actors import machine
+from raylite.actors.calls.process import POLL_SECONDS
+from raylite.actors.calls.protocol import TO_PROCESS, Channel, Ready
+from raylite.router.client.calls.runner import Runner
+
+START_SECONDS = 0.3
+started: list[SimulatedChild] = []
+"""Every process of this simulation."""
+runs: Counter[tuple] = Counter()
+"""How often a function was started with these arguments."""
+
+
+class SimulatedChild:
+    """See `raylite.actors.calls.process.Child`. It is paused and killed with the process that started it."""
+
+    def __init__(self, config):
+        self.status = None
+        self.memory_bytes = 50 << 20
+        self._changed = machine.here.condition()
+        self._to_child, self._to_parent = bytearray(), bytearray()
+        machine.here.thread(lambda: self._main(config), "function process")
+        started.append(self)
+
+    def send(self, data):
+        if self.status is not None:
+            raise BrokenPipeError
+        return self._put(self._to_child, data)
+
+    def receive(self):
+        self._changed.wait_for(lambda: self._to_parent or self.status is not None, POLL_SECONDS)
+        if self.status is not None and not self._to_parent:
+            raise EOFError
+        return _take(self._to_parent)
+
+    def is_alive(self):
+        return self.status is None
+
+    def resident_bytes(self):
+        return self.memory_bytes
+
+    def kill(self):
+        self.status = -signal.SIGKILL
+        self._changed.notify()
+        return self.status
+
+    def _put(self, buffer, data):
+        buffer += data
+        self._changed.notify()
+        return len(data)
+
+    def _main(self, config):
+        machine.here.sleep(START_SECONDS * machine.here.random())
+        channel = Channel(_Inside(self), TO_PROCESS)
+        runner = Runner(channel, config)
+        channel.send(Ready())
+        while True:
+            invoke = channel.receive()
+            runs[pickle.loads(invoke.arguments)] += 1
+            channel.send(runner.run(invoke))
+
+
+class _Inside:
+    """The child's end of the pipe. A killed child blocks here for ever."""
+
+    def __init__(self, child):
+        self._child = child
+
+    def send(self, data):
+        child = self._child
+        child._changed.wait_for(child.is_alive)
+        return child._put(child._to_parent, data)
+
+    def receive(self):
+        child = self._child
+        child._changed.wait_for(lambda: child._to_child and child.is_alive())
+        return _take(child._to_child)
+
+
+def _take(buffer):
+    data = bytes(buffer)
+    buffer.clear()
+    return data
