@@ -1,5 +1,8 @@
-# A Ray cluster for raylite on AWS: one head node and six workers in three availability zones. Each zone is a raylite
-# region. Fill in a subnet for each zone below, then run these commands from the repository's root:
+# A Ray cluster for raylite on AWS: a head node, six storage nodes in three availability zones, and autoscaled workers
+# for your own tasks. Each zone is a raylite region. This file has never been launched on AWS.
+#
+# Create a bucket, then create the two instance profiles with examples/aws_access.yaml. Fill in a subnet for each zone
+# below, and run these commands from the repository's root:
 #
 #   ray get-auth-token --generate          # once; writes ~/.ray/auth_token, which is copied to the nodes
 #   export RAY_AUTH_MODE=token
@@ -8,24 +11,24 @@
 #   ray exec cluster.yaml 'ray status'     # repeat until all six workers are listed
 #   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
 #
-# S3 credentials: every node needs to read, write, list and delete objects in the bucket. Ray gives its default IAM
-# profile only to the head node, so add an `IamInstanceProfile` to each worker's `node_config`. Without it, `raylite up`
-# succeeds, but primaries on the workers cannot upload to cold storage.
-#
 # Fault tolerance: a database's five followers run on different nodes, at most two in a zone. Losing any two nodes or
 # any one zone therefore loses no acknowledged write. Databases also stay available, unless the head node is lost.
-# About 60 s after the head node is lost, Ray stops its processes on all nodes, which stops every database. No
-# acknowledged write is lost while the disks survive. Start Ray again, then repeat the `raylite up` command.
 #
-# Autoscaling: raylite starts a follower on every node that joins the cluster, up to 64 nodes. Ray's autoscaler never
-# removes a node that runs an actor, so the cluster does not scale down while raylite is running.
+# Head node: without it, awake databases keep serving for a day (RAY_gcs_rpc_server_reconnect_timeout_s), but no actor
+# can start, wake or restart. To continue afterwards, restart Ray on every node and repeat `raylite up`. To avoid that
+# restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/head-node.md.
+#
+# Autoscaling: raylite runs only on the nodes with the label raylite.io/storage, so Ray removes idle `compute` workers.
+#
+# Firewalls: Ray's default security group allows all traffic between the nodes. For clients outside the group, add
+# `--set actor_ports=9000-9099` to `raylite up`, and open that range in addition to Ray's ports.
 #
 # Other regions: Ray's AWS provider launches nodes in only one AWS region. Add machines elsewhere by hand:
-#   RAY_AUTH_MODE=token ray start --address=HEAD:6379 --labels=ray.io/availability-region=weur
+#   RAY_AUTH_MODE=token ray start --address=HEAD:6379 --labels=ray.io/availability-region=weur,raylite.io/storage=true
 # The region label can be any name. raylite has built-in coordinates for D1's location hints (enam, weur, apac, ...).
 
 cluster_name: raylite
-max_workers: 6
+max_workers: 16
 
 provider:
   type: aws
@@ -45,30 +48,41 @@ available_node_types:
     node_config: &machine
       InstanceType: m7i.large
       # Canonical's current Ubuntu 24.04 image.
-      ImageId: resolve:ssm:/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id
+      ImageId: &image resolve:ssm:/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           Ebs: {VolumeSize: 100, VolumeType: gp3}
       SubnetIds: [subnet-of-us-east-1a]
+      IamInstanceProfile: {Name: raylite-head}
   # Each zone has a fixed size. raylite's actors request no CPUs, so Ray would not start workers for them on demand.
   us-east-1a:
     resources: {}
-    labels: {ray.io/availability-region: us-east-1a}
+    labels: {ray.io/availability-region: us-east-1a, raylite.io/storage: "true"}
     min_workers: 2
     max_workers: 2
-    node_config: *machine
+    node_config: &worker {<<: *machine, IamInstanceProfile: {Name: raylite-worker}}
   us-east-1b:
     resources: {}
-    labels: {ray.io/availability-region: us-east-1b}
+    labels: {ray.io/availability-region: us-east-1b, raylite.io/storage: "true"}
     min_workers: 2
     max_workers: 2
-    node_config: {<<: *machine, SubnetIds: [subnet-of-us-east-1b]}
+    node_config: {<<: *worker, SubnetIds: [subnet-of-us-east-1b]}
   us-east-1c:
     resources: {}
-    labels: {ray.io/availability-region: us-east-1c}
+    labels: {ray.io/availability-region: us-east-1c, raylite.io/storage: "true"}
     min_workers: 2
     max_workers: 2
-    node_config: {<<: *machine, SubnetIds: [subnet-of-us-east-1c]}
+    node_config: {<<: *worker, SubnetIds: [subnet-of-us-east-1c]}
+  # These workers run only your code. They reach databases through the storage nodes, and need no access to the bucket.
+  compute:
+    resources: {}
+    labels: {ray.io/availability-region: us-east-1a}
+    min_workers: 0
+    max_workers: 10
+    node_config:
+      InstanceType: m7i.large
+      ImageId: *image
+      SubnetIds: [subnet-of-us-east-1a]
 
 file_mounts:
   ~/raylite: .
@@ -80,6 +94,7 @@ setup_commands:
   - sudo apt-get update && sudo apt-get install -y python3-venv
   - python3 -m venv ~/venv && ~/venv/bin/pip install ~/raylite
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
+  - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 head_setup_commands:
   - ~/venv/bin/pip install boto3
 worker_setup_commands: []
@@ -88,10 +103,12 @@ head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
     export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled;
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
     ray start --address=$RAY_HEAD_IP:6379

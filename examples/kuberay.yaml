@@ -1,5 +1,6 @@
-# A Ray cluster for raylite on Kubernetes: one head node and five workers in three zones. Each zone is a raylite region.
-# Each node has its own persistent volume, so a restarted pod finds its follower's journal again.
+# A Ray cluster for raylite on Kubernetes: a head node and five storage nodes in three zones. Each zone is a raylite
+# region. Each node has its own persistent volume, so a restarted pod finds its follower's journal again. This file has
+# never been run on Kubernetes.
 #
 # This file needs the KubeRay operator 1.5.1 or later, and an image with Ray and raylite. Build the image in a clone of
 # the repository, with this Dockerfile:
@@ -15,21 +16,33 @@
 #   kubectl exec $HEAD -- ray status                     # repeat until all five workers are listed
 #   kubectl exec $HEAD -- raylite up --cold s3://bucket/prefix
 #
-# S3 credentials: every pod needs to read, write, list and delete objects in the bucket. This file sets no credentials.
-# Add a service account or the AWS_* environment variables to the head and to every worker group.
+# S3 credentials: the pods run as the service account `raylite`. On EKS, its annotation below names an IAM role that may
+# read, write, list and delete objects in the bucket. Elsewhere, set the AWS_* variables from a secret instead.
 #
 # Fault tolerance: losing any two nodes or any one zone loses no acknowledged write. Databases also stay available,
-# unless the head pod is lost. Losing the head pod stops every database after about 60 s, and all of Ray's nodes
-# restart. Run the `raylite up` command again then. No acknowledged write is lost while the volumes survive.
-# Ray's GCS fault tolerance (`gcsFaultToleranceOptions`, with Redis) is designed to keep the workers running instead,
-# but has not been tested with raylite.
+# unless the head pod is lost. The disruption budget lets Kubernetes evict one storage pod at a time.
 #
-# Autoscaling: raylite starts a follower on every node that joins the cluster, up to 64 nodes. Ray's autoscaler never
-# removes a node that runs an actor, so the cluster does not scale down while raylite is running.
+# Head node: while the head pod is away, no actor can start, wake or restart. With `gcsFaultToleranceOptions` and a
+# Redis server, awake databases keep serving, and the cluster continues when the pod returns. Without it, the workers
+# must restart too; then repeat `raylite up`. See docs/operations/head-node.md.
+#
+# Autoscaling: raylite runs only on the groups with the label raylite.io/storage, so further groups can scale down.
 
 apiVersion: v1
 kind: List
 items:
+  - apiVersion: v1
+    kind: ServiceAccount
+    metadata:
+      name: raylite
+      annotations: {eks.amazonaws.com/role-arn: "arn:aws:iam::ACCOUNT:role/ROLE"}
+  - apiVersion: policy/v1
+    kind: PodDisruptionBudget
+    metadata: {name: raylite-storage}
+    spec:
+      # Kubernetes cannot count the pods of a RayCluster itself, so `maxUnavailable` would not work.
+      minAvailable: 4
+      selector: {matchLabels: &storage {raylite.io/storage: "true"}}
   - apiVersion: v1
     kind: PersistentVolumeClaim
     metadata: {name: raylite-head}
@@ -60,19 +73,23 @@ items:
     spec:
       rayVersion: 2.60.0
       authOptions: {mode: token}
+      # gcsFaultToleranceOptions: {redisAddress: "redis:6379"}
       headGroupSpec:
-        labels: &c {ray.io/availability-region: zone-c}
+        labels: {ray.io/availability-region: zone-c}
         rayStartParams: {}
         template:
           spec:
             nodeSelector: &in-c {topology.kubernetes.io/zone: zone-c}
+            serviceAccountName: raylite
             securityContext: &owner {fsGroup: 100}
-            containers: &containers
-              - name: ray
+            containers:
+              - &container
+                name: ray
                 image: registry.example/raylite
                 env:
-                  - {name: RAYLITE_DATA, value: /data}
-                  - {name: RAY_worker_niceness, value: "0"}
+                  - &data {name: RAYLITE_DATA, value: /data}
+                  - &priority {name: RAY_worker_niceness, value: "0"}
+                  - &region {name: AWS_REGION, value: us-east-1}
                 resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
                 volumeMounts: [{name: data, mountPath: /data}]
             volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-head}}]
@@ -81,13 +98,22 @@ items:
           replicas: 1
           minReplicas: 1
           maxReplicas: 1
-          labels: &a {ray.io/availability-region: zone-a}
+          labels: &a {ray.io/availability-region: zone-a, <<: *storage}
           rayStartParams: {}
           template:
+            metadata: {labels: *storage}
             spec:
+              affinity: &apart  # one storage pod per machine
+                podAntiAffinity:
+                  requiredDuringSchedulingIgnoredDuringExecution:
+                    - {labelSelector: {matchLabels: *storage}, topologyKey: kubernetes.io/hostname}
               nodeSelector: &in-a {topology.kubernetes.io/zone: zone-a}
+              serviceAccountName: raylite
               securityContext: *owner
-              containers: *containers
+              containers: &containers
+                - <<: *container
+                  # Only workers wait for the head. The head pod must exit with its GCS, so that it is restarted.
+                  env: [*data, *priority, *region, {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}]
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-a0}}]
         - groupName: a1
           replicas: 1
@@ -96,8 +122,11 @@ items:
           labels: *a
           rayStartParams: {}
           template:
+            metadata: {labels: *storage}
             spec:
+              affinity: *apart
               nodeSelector: *in-a
+              serviceAccountName: raylite
               securityContext: *owner
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-a1}}]
@@ -105,11 +134,14 @@ items:
           replicas: 1
           minReplicas: 1
           maxReplicas: 1
-          labels: &b {ray.io/availability-region: zone-b}
+          labels: &b {ray.io/availability-region: zone-b, <<: *storage}
           rayStartParams: {}
           template:
+            metadata: {labels: *storage}
             spec:
+              affinity: *apart
               nodeSelector: &in-b {topology.kubernetes.io/zone: zone-b}
+              serviceAccountName: raylite
               securityContext: *owner
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-b0}}]
@@ -120,8 +152,11 @@ items:
           labels: *b
           rayStartParams: {}
           template:
+            metadata: {labels: *storage}
             spec:
+              affinity: *apart
               nodeSelector: *in-b
+              serviceAccountName: raylite
               securityContext: *owner
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-b1}}]
@@ -129,11 +164,14 @@ items:
           replicas: 1
           minReplicas: 1
           maxReplicas: 1
-          labels: *c
+          labels: {ray.io/availability-region: zone-c, <<: *storage}
           rayStartParams: {}
           template:
+            metadata: {labels: *storage}
             spec:
+              affinity: *apart
               nodeSelector: *in-c
+              serviceAccountName: raylite
               securityContext: *owner
               containers: *containers
               volumes: [{name: data, persistentVolumeClaim: {claimName: raylite-c0}}]

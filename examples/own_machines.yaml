@@ -14,8 +14,13 @@
 # never truncate their logs, so their journals grow with every write.
 #
 # Fault tolerance: with five machines, losing any two loses no acknowledged write. Databases also stay available, unless
-# the head node is lost. About 60 s after the head node is lost, Ray stops its processes on all machines, which stops
-# every database. No acknowledged write is lost while the disks survive. Start Ray again, then repeat `raylite up`.
+# the head node is lost.
+#
+# Head node: without it, awake databases on the workers keep serving for a day (RAY_gcs_rpc_server_reconnect_timeout_s),
+# but no actor can start, wake or restart. To continue afterwards, restart Ray on every machine and repeat `raylite up`.
+# To avoid that restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/head-node.md.
+#
+# Firewalls: add `--set actor_ports=9000-9099` to `raylite up`, and open that range in addition to Ray's ports.
 
 cluster_name: raylite
 
@@ -36,6 +41,7 @@ rsync_filter: [".gitignore"]
 setup_commands:
   - python3 -m venv ~/venv && ~/venv/bin/pip install ~/raylite
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
+  - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 
 # Ray's autoscaler v2 is turned off, because it starts no workers with the `local` provider.
 # See https://github.com/ray-project/ray/issues/57153.
@@ -43,10 +49,12 @@ head_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_enable_autoscaler_v2=0; ulimit -n 65536;
-    ray start --head --port=6379 --labels=ray.io/availability-region=$(cat ~/region)
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    ray start --head --port=6379 --labels=ray.io/availability-region=$(cat ~/region),raylite.io/storage=true
     --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token; ray stop
   - >-
     export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token RAY_worker_niceness=0; ulimit -n 65536;
-    ray start --address=$RAY_HEAD_IP:6379 --labels=ray.io/availability-region=$(cat ~/region)
+    export RAY_gcs_rpc_server_reconnect_timeout_s=86400;
+    ray start --address=$RAY_HEAD_IP:6379 --labels=ray.io/availability-region=$(cat ~/region),raylite.io/storage=true

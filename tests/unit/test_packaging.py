@@ -2,33 +2,16 @@
 
 from __future__ import annotations
 
-import copy
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
 import zipfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
 import pytest
-import yaml
-from ray.autoscaler._private.kuberay.autoscaling_config import (
-    _derive_autoscaling_config_from_ray_cr,  # pyright: ignore[reportPrivateUsage] - what the operator calls
-)
-from ray.autoscaler._private.util import prepare_config, validate_config
-
-from raylite.policies.placement import (
-    choose_followers,
-    place_followers,
-    region_of,
-    tolerated_losses,
-    tolerated_nodes,
-)
-from raylite.policies.regions import Regions
-from raylite.policies.system import Node
 
 _ROOT = Path(__file__).parents[2]
 _CODE = ("actors", "router", "policies")
@@ -111,59 +94,6 @@ def test_the_lock_names_no_place_of_this_machine() -> None:
         one for one in addresses if not re.match(r"https://(pypi\.org/simple|files\.pythonhosted\.org/)", one)
     ]
     assert odd == []
-
-
-def test_ray_accepts_the_cluster_file_and_every_node_has_a_region() -> None:
-    config = cast("dict[str, object]", yaml.safe_load((_ROOT / "cluster.yaml").read_text()))
-    prepared = prepare_config(copy.deepcopy(config))
-    validate_config(prepared)
-    types = cast("dict[str, dict[str, dict[str, str]]]", config["available_node_types"])
-    regions = {name: one["labels"]["ray.io/availability-region"] for name, one in types.items()}
-    assert len(set(regions.values())) == len(types) - 1 >= 3
-    starts = cast("list[str]", [*prepared["head_start_ray_commands"], *prepared["worker_start_ray_commands"]])
-    assert all("RAY_AUTH_MODE=token" in command for command in starts)
-    # `raylite up` would start a Ray of its own without it; Ray runs actors at low priority unless told.
-    assert "RAY_ADDRESS=127.0.0.1:6379 raylite up" in (_ROOT / "cluster.yaml").read_text()
-    assert any("--head --port=6379" in command and "RAY_worker_niceness=0" in command for command in starts)
-
-
-def test_the_cluster_file_survives_what_it_says() -> None:
-    config = yaml.safe_load((_ROOT / "cluster.yaml").read_text())
-    types = cast("dict[str, dict[str, object]]", config["available_node_types"])
-    nodes = [
-        Node(f"{name}-{number}", cast("dict[str, str]", one["labels"])["ray.io/availability-region"])
-        for name, one in types.items()
-        for number in range(cast("int", one.get("min_workers", 1)))
-    ]
-    assert tolerated(nodes) == {(2, 1)}
-
-
-def tolerated(nodes: Sequence[Node]) -> set[tuple[int, int]]:
-    """How many nodes, and how many regions, may be lost without the quorum of any of some databases."""
-    sites = {site.follower: site for site in place_followers(nodes, {}, 0)}
-    chosen = [
-        choose_followers(f"database-{number}", sites.values(), nodes[0].region, Regions())
-        for number in range(100)
-    ]
-    spreads = [[sites[follower] for follower in one] for one in chosen]
-    return {(tolerated_nodes(spread), tolerated_losses(spread, region_of)) for spread in spreads}
-
-
-def test_ray_reads_the_cluster_for_kubernetes_which_survives_what_it_says_and_has_a_disk_for_each_node() -> (
-    None
-):
-    *claims, cluster = yaml.safe_load((_ROOT / "examples" / "kuberay.yaml").read_text())["items"]
-    read = _derive_autoscaling_config_from_ray_cr(
-        {**cluster, "metadata": {"name": "raylite", "namespace": "default"}}
-    )
-    types = cast("dict[str, dict[str, dict[str, str]]]", read["available_node_types"])
-    nodes = [Node(name, one["labels"]["ray.io/availability-region"]) for name, one in types.items()]
-    assert tolerated(nodes) == {(2, 1)}
-    spec = cluster["spec"]
-    templates = [one["template"]["spec"] for one in (spec["headGroupSpec"], *spec["workerGroupSpecs"])]
-    used = [one["volumes"][0]["persistentVolumeClaim"]["claimName"] for one in templates]
-    assert used == [one["metadata"]["name"] for one in claims]
-    assert len(set(used)) == len(nodes)
 
 
 _BARE = """

@@ -1,0 +1,123 @@
+"""The cluster configurations are valid for Ray, and provide what their comments promise."""
+
+import copy
+from pathlib import Path
+
+import pytest
+import yaml
+from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
+from ray.autoscaler._private.util import prepare_config, validate_config
+
+from raylite.policies.placement import (
+    choose_followers,
+    place_followers,
+    region_of,
+    tolerated_losses,
+    tolerated_nodes,
+)
+from raylite.policies.regions import Regions
+from raylite.policies.storage_nodes import nodes_to_take
+from raylite.policies.system import STORAGE_LABEL, Node
+
+ROOT = Path(__file__).parents[2]
+REGION_LABEL = "ray.io/availability-region"
+HEAD_TIMEOUT = "RAY_gcs_rpc_server_reconnect_timeout_s"
+
+
+def read(name):
+    return yaml.safe_load((ROOT / name).read_text())
+
+
+def kubernetes(kind):
+    return [item for item in read("examples/kuberay.yaml")["items"] if item["kind"] == kind]
+
+
+def storage_nodes(node_types):
+    """Return the nodes that raylite takes when every group has its largest size."""
+    nodes = [
+        Node(f"{name}/{number}", one["labels"][REGION_LABEL], storage={"true": True}.get(label))
+        for name, one in node_types.items()
+        for label in [one["labels"].get(STORAGE_LABEL)]
+        for number in range(one.get("max_workers") or 1)
+    ]
+    return nodes_to_take(nodes, ())
+
+
+def tolerated(nodes):
+    """Return how many nodes and regions may be lost, over 100 databases."""
+    sites = {site.follower: site for site in place_followers(nodes, {}, 0)}
+    chosen = [
+        choose_followers(f"database-{n}", sites.values(), nodes[0].region, Regions()) for n in range(100)
+    ]
+    spreads = [[sites[follower] for follower in one] for one in chosen]
+    return {(tolerated_nodes(spread), tolerated_losses(spread, region_of)) for spread in spreads}
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml"])
+def test_ray_accepts_the_file_and_its_nodes_outlive_the_head(name):
+    prepared = prepare_config(copy.deepcopy(read(name)))
+    validate_config(prepared)
+    commands = [*prepared["head_start_ray_commands"], *prepared["worker_start_ray_commands"]]
+    assert all("RAY_AUTH_MODE=token" in command for command in commands)
+    head, worker = (command for command in commands if "ray start" in command)
+    assert "--head --port=6379" in head
+    for start in head, worker:
+        assert "RAY_worker_niceness=0" in start
+        assert f"{HEAD_TIMEOUT}=86400" in start
+    assert "RAY_ADDRESS=127.0.0.1:6379 raylite up" in (ROOT / name).read_text()
+
+
+def test_aws_cluster_uses_only_its_fixed_workers_and_survives_a_zone():
+    types = read("cluster.yaml")["available_node_types"]
+    nodes = storage_nodes(types)
+    assert len(nodes) == sum(one.get("min_workers", 0) for one in types.values()) == 6
+    assert tolerated(nodes) == {(2, 1)}
+
+
+def test_aws_head_and_storage_nodes_may_use_the_bucket():
+    resources = read("examples/aws_access.yaml")["Resources"]
+    roles = {
+        one["Properties"]["InstanceProfileName"]: resources[one["Properties"]["Roles"][0]["Ref"]][
+            "Properties"
+        ]
+        for one in resources.values()
+        if one["Type"] == "AWS::IAM::InstanceProfile"
+    }
+    types = read("cluster.yaml")["available_node_types"]
+    for name in {"head", *(node.id.partition("/")[0] for node in storage_nodes(types))}:
+        role = roles[types[name]["node_config"]["IamInstanceProfile"]["Name"]]
+        assert {"Ref": "ColdStorage"} in role["ManagedPolicyArns"]
+        assert ("iam:PassRole" in str(role)) == (name == "head")
+
+
+def test_kubernetes_cluster_survives_a_zone():
+    (cluster,) = kubernetes("RayCluster")
+    derived = _derive_autoscaling_config_from_ray_cr(
+        {**cluster, "metadata": {"name": "r", "namespace": "default"}}
+    )
+    nodes = storage_nodes(derived["available_node_types"])
+    assert len(nodes) == len(cluster["spec"]["workerGroupSpecs"])
+    assert tolerated(nodes) == {(2, 1)}
+
+
+def test_every_pod_has_its_own_disk_and_the_service_account():
+    (cluster,), (account,) = kubernetes("RayCluster"), kubernetes("ServiceAccount")
+    groups = cluster["spec"]["headGroupSpec"], *cluster["spec"]["workerGroupSpecs"]
+    pods = [group["template"]["spec"] for group in groups]
+    used = [pod["volumes"][0]["persistentVolumeClaim"]["claimName"] for pod in pods]
+    assert used == [claim["metadata"]["name"] for claim in kubernetes("PersistentVolumeClaim")]
+    assert len(set(used)) == len(pods)
+    assert {pod["serviceAccountName"] for pod in pods} == {account["metadata"]["name"]}
+    waits = [HEAD_TIMEOUT in {variable["name"] for variable in pod["containers"][0]["env"]} for pod in pods]
+    assert waits == [False] + [True] * 5
+
+
+def test_disruption_budget_allows_one_eviction():
+    (cluster,), (budget,) = kubernetes("RayCluster"), kubernetes("PodDisruptionBudget")
+    selector = budget["spec"]["selector"]["matchLabels"]
+    covered = sum(
+        group["replicas"]
+        for group in cluster["spec"]["workerGroupSpecs"]
+        if selector.items() <= group["template"]["metadata"]["labels"].items()
+    )
+    assert (covered, budget["spec"]["minAvailable"]) == (5, 4)
