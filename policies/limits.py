@@ -194,6 +194,24 @@ FEED_TRIM_BYTES = 2 * FEED_RECORD_BYTES
 FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
 FEED_PAGE_ROWS = 1000
 
+# Vector search
+VECTOR_DIMENSIONS = 4096
+"""Maximum number of elements in the vectors of a vector index."""
+VECTOR_EXACT_ROWS = 10_000
+"""Number of vectors from which `create_vector_index` trains an index. A smaller table is searched exactly."""
+VECTOR_TRAINED_DIMENSIONS = 8
+"""Number of elements from which vectors can be compressed. Shorter vectors are always searched exactly."""
+VECTOR_CANDIDATES = 50_000
+"""Number of candidates, or of rows that wait for indexing, above which a vector search is exact."""
+VECTOR_PENDING_ROWS = 256
+"""Number of changed rows at which the primary updates a vector index. Searches compare these rows directly."""
+VECTOR_STEP_ROWS = 4096
+VECTOR_STEP_BYTES = 6 << 20
+VECTOR_SAMPLE_ROWS = 25_000
+VECTOR_SAMPLE_BYTES = 48 << 20
+"""Maximum size of the sample that a client downloads to train a vector index."""
+VECTOR_BUCKETS = 1024
+
 # Import and export
 TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""
