@@ -1,0 +1,29 @@
+"""Finds out how the cluster depends on Ray's head node. Every function here blocks."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from raylite.actors.cluster import nodes, ray_private
+from raylite.policies.head import RAY_RECONNECT_SECONDS, HeadStatus, head_status, reconnect_seconds
+
+_RECONNECT: Final = b"reconnect-seconds:"
+
+
+def announce() -> None:
+    """Record this actor's reconnect timeout for its node. Ray does not publish the environment of a node."""
+    seconds = reconnect_seconds(os.environ, ray_private.system_config())
+    ray_private.kv_put(_RECONNECT + nodes.own_node().encode(), str(seconds).encode())
+
+
+def read() -> HeadStatus:
+    """Return the status of the cluster that this process is connected to."""
+    actors = nodes.actors_by_node()
+    heads = {node.id for node in nodes.live_nodes() if node.head}
+    worker_seconds = [
+        int(ray_private.kv_get(_RECONNECT + node.encode()) or RAY_RECONNECT_SECONDS)
+        for node in actors.keys() - heads
+    ]
+    head_actors = [name for node in heads for name in actors.get(node, ())]
+    return head_status(ray_private.gcs_storage(), head_actors, worker_seconds)

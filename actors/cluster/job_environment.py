@@ -1,0 +1,117 @@
+"""Chooses the `runtime_env` of raylite's actors, which outlive the Ray job that starts them (docs/guides/ray.md).
+
+Ray merges the job's `runtime_env` into that of each actor. An actor can replace a field but cannot remove one, so an
+empty package takes the place of the job's files. Environment variables stay, and may hold cold storage's credentials.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import io
+import json
+import os
+import re
+import warnings
+import zipfile
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+import ray as _ray
+
+from raylite.actors.cluster import nodes, ray_private
+from raylite.policies.system import Node
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+_KEY: Final = b"runtime-env"
+_EMPTY_PACKAGE: Final = "gcs://_ray_pkg_raylite_empty.zip"
+_NO_FILES: Final[Mapping[str, object]] = {"working_dir": _EMPTY_PACKAGE, "py_modules": [_EMPTY_PACKAGE]}
+_INDEPENDENT: Final = frozenset((*_NO_FILES, "env_vars", "excludes", "config", "pip", "uv", "conda"))
+"""Fields that work without the job's files, unless they name `_WORKING_DIR_VARIABLE`. A setup hook may not."""
+_WORKING_DIR_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
+_HARMLESS: Final = ("excludes", "config")
+_JOB_FOLDERS: Final = ("working_dir_files", "py_modules_files")
+"""The folders into which Ray unpacks a job's files."""
+
+
+def choose() -> None:
+    """Choose the environment of the system that this process starts. Warn about what it inherits. Blocks."""
+    chosen = system_environment(_current(), _needs_job_files)
+    ray_private.kv_put(_KEY, json.dumps(chosen).encode())
+    if kept := inherited(chosen):
+        warnings.warn(
+            f"raylite's actors keep this job's runtime_env after the job ends: {', '.join(kept)}. "
+            "To avoid that, install raylite on every node, and run `raylite up` before you submit jobs.",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+
+
+def actor_options() -> dict[str, Any]:
+    """Return the options that give an actor the system's environment instead of this process's. Blocks."""
+    stored = ray_private.kv_get(_KEY)
+    changed = overrides(json.loads(stored), _current()) if stored else {}
+    if any(changed.get(field) == empty for field, empty in _NO_FILES.items()):
+        ray_private.put_package(_EMPTY_PACKAGE, _empty_archive())  # Ray deletes a package that no actor uses
+    return {"runtime_env": changed} if changed else {}
+
+
+def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
+    """Return a job's `runtime_env` without its files, unless raylite or another field may need them."""
+    others = {field: value for field, value in job.items() if field not in _NO_FILES}
+    is_independent = all(field in _INDEPENDENT or field.startswith("_ray_") for field in others)
+    if len(others) == len(job) or not is_independent or _WORKING_DIR_VARIABLE in json.dumps(others):
+        return dict(job)
+    return dict(job) if needs_files() else others
+
+
+def overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that an actor must set, if a process with the `runtime_env` `own` starts it."""
+    wanted = {field: empty for field, empty in _NO_FILES.items() if field in own} | dict(system)
+    return {field: value for field, value in wanted.items() if own.get(field) != value}
+
+
+def inherited(environment: Mapping[str, Any]) -> list[str]:
+    """Name the fields that affect actors. The values of variables may be secret, so only their names appear."""
+    return [
+        f"env_vars ({', '.join(sorted(value))})" if field == "env_vars" else field
+        for field, value in sorted(environment.items())
+        if value and field not in _HARMLESS and not field.startswith("_ray_")
+    ]
+
+
+def _current() -> dict[str, Any]:
+    current: dict[str, Any] = json.loads(ray.get_runtime_context().get_runtime_env_string() or "{}")
+    return current
+
+
+def _needs_job_files() -> bool:
+    """Ask a worker, because a driver imports from other places than the workers of its job do."""
+    variables = tuple(_current().get("env_vars", {}).values())
+    found = nodes.on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
+    return next(iter(found.values()), True)
+
+
+def _uses_job_files(variables: tuple[str, ...]) -> bool:
+    """Return whether raylite, one of its dependencies or a file that a variable names comes from the job's files."""
+    paths = [__file__]
+    paths += [os.path.abspath(part) for value in variables for part in value.split(os.pathsep) if part]
+    try:
+        requirements = importlib.metadata.requires("raylite") or []
+    except importlib.metadata.PackageNotFoundError:
+        requirements = []
+    for requirement in requirements:
+        spec = importlib.util.find_spec(re.split(r"[^\w-]", requirement)[0].replace("-", "_"))
+        paths += [spec.origin] if spec and spec.origin else []
+    return any(
+        os.path.exists(path) and folder in path.split(os.sep) for path in paths for folder in _JOB_FOLDERS
+    )
+
+
+def _empty_archive() -> bytes:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        archive.writestr("README", "raylite's actors use this package instead of a job's files.\n")
+    return buffer.getvalue()

@@ -1,0 +1,74 @@
+"""Requests to Ray's head node while it is down."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from raylite.actors.cluster import handles, head
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """A watch whose probe waits until `returned` is set, on a clock that the test moves."""
+    state = SimpleNamespace(now=0.0, probes=[], returned=threading.Event(), probed=threading.Event())
+
+    def probe():
+        state.probes.append(threading.current_thread())
+        state.probed.set()
+        state.returned.wait()
+
+    monkeypatch.setattr(head, "watch", head.HeadWatch(probe, lambda: state.now))
+    yield state
+    state.returned.set()
+
+
+def test_requests_fail_at_once_while_the_head_is_down(outage, monkeypatch):
+    monkeypatch.setattr(limits, "HEAD_SLOW_SECONDS", 0.0)
+
+    async def main():
+        blocked = [asyncio.create_task(head.asked(outage.returned.wait)) for _ in range(3)]
+        await asyncio.to_thread(outage.probed.wait, 60)
+        head.watch.suspect()
+        outage.now += limits.HEAD_DOWN_SECONDS
+        with pytest.raises(Unreachable, match="the head node has not responded for 10 s"):
+            await head.asked(pytest.fail, "the request was sent")
+        (probe,) = outage.probes
+        outage.returned.set()
+        await asyncio.gather(*blocked, asyncio.to_thread(probe.join))
+        assert await head.asked(int, "7") == 7
+
+    asyncio.run(main())
+
+
+def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monkeypatch):
+    class Around(handles.RaySurroundings):
+        async def call(self, actor, method, *arguments, seconds=0.0):
+            return actor, method, *arguments
+
+    monkeypatch.setattr(handles, "_handles", {"routing": object(), "primary:known": object()})
+    assert asyncio.run(Around().endpoint("primary:shop")) == ("primary:shop", "endpoint")
+    head.watch.suspect()
+    outage.now += limits.HEAD_SLOW_SECONDS
+    assert asyncio.run(Around().endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
+    assert asyncio.run(Around().endpoint("primary:known")) == ("primary:known", "endpoint")
+
+
+def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
+    async def main():
+        reply = asyncio.get_running_loop().create_future()
+
+        async def check_that_needs_the_head(_):
+            reply.set_result("the reply")
+            await asyncio.Event().wait()
+
+        monkeypatch.setattr(handles, "_revive", check_that_needs_the_head)
+        assert await asyncio.wait_for(handles._unless_it_hangs(None, reply), 30) == "the reply"
+
+    monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)
+    asyncio.run(main())
