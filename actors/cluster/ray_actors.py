@@ -15,16 +15,20 @@ import contextlib
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import ray as _ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.executor import to_daemon_thread
+from raylite.actors.cluster import actor_process, job_environment, restarter
+from raylite.actors.cluster.handle_cache import HandleCache
+from raylite.actors.cluster.head import asked as asked  # noqa: PLC0414 - most callers also start or find actors
+from raylite.actors.cluster.restarter import Recipe
+from raylite.actors.rpc import NOT_RUNNING
 from raylite.actors.service import actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
 from raylite.policies import limits
@@ -32,7 +36,7 @@ from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.limits import SPARE_PROCESS_SECONDS
 from raylite.policies.metrics import METRICS
 from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.system import NAMESPACE
+from raylite.policies.system import NAMESPACE, ROUTING
 from raylite.policies.transfer import TransferReply, TransferRequest
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -62,6 +66,7 @@ def kill(handle: Any) -> None:
 
 def kill_named(actor: str) -> None:
     """As `kill`, whatever process has the name now, if one has."""
+    restarter.cancel(actor)
     handle = find(actor)
     if handle is not None:
         kill(handle)
@@ -106,11 +111,20 @@ async def request(actor: str, request: TransferRequest, seconds: float) -> Trans
     return reply
 
 
+_handles = HandleCache()
+
+
 async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | None:
-    try:
-        handle = await to_daemon_thread(partial(ray.get_actor, actor, namespace=NAMESPACE))
-    except ValueError as error:
-        raise Unreachable(actor_in_words(actor), "the actor is not running") from error
+    if (handle := _handles.get(actor)) is None:
+        try:
+            async with asyncio.timeout(seconds):
+                handle = await asked(find, actor)
+        except TimeoutError as error:
+            reason = f"Ray did not find the actor within {seconds:.1f} s"
+            raise Unreachable(actor_in_words(actor), reason) from error
+        if handle is None:
+            raise Unreachable(actor_in_words(actor), NOT_RUNNING)
+        _handles.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
             answer: bytes = await handle.ask.remote(encode_payload(payload))
@@ -119,21 +133,6 @@ async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | No
     except RayError as error:
         raise NoReply(actor, f"the call to the actor failed in Ray ({type(error).__name__})") from error
     return decode_payload(answer) if answer else None
-
-
-async def asked(work: Callable[..., T], *arguments: object) -> T:
-    """What `work` asks of Ray, off the event loop; raises an `Error` if Ray's head does not answer."""
-    try:
-        async with asyncio.timeout(limits.START_SECONDS):
-            return await to_daemon_thread(partial(work, *arguments))
-    except (RayError, RuntimeError, TimeoutError) as error:
-        if isinstance(error, TimeoutError):
-            reason = "a request to the cluster timed out"
-        else:
-            reason = f"a request to the cluster failed with {type(error).__name__}: {error}".removesuffix(
-                ": "
-            )
-        raise Unreachable("Ray", reason, "Check that Ray's head node is running, then try again.") from error
 
 
 def cause_of(error: RayError, actor: str) -> Error:
@@ -178,24 +177,59 @@ async def first_answer(ask: Callable[[], Coroutine[object, object, T]], actor: s
 _OPTIONS: dict[str, Any] = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
-    "get_if_exists": True,
-    "max_restarts": -1,
+    "max_restarts": 0,  # see `restarter`
     "max_task_retries": 0,
     "num_cpus": 0,
     "max_concurrency": 100_000,
     "enable_task_events": False,  # long polls and wakes would push the users' own tasks out of the dashboard
     "scheduling_strategy": "DEFAULT",  # not within the placement group of whoever starts it
 }
-"""Of every actor: found by name, alive beyond its driver, restarted by Ray; no call is repeated by itself.
+"""Every actor is found by name and outlives its driver. Ray repeats no call.
 
 Each process of the cluster has a call that waits at the routing actor, and one more for a while after it has used a new
 database: those must leave places for all others.
 """
 
 
-def actor(kind: type, name: str, options: dict[str, Any]) -> Any:
-    """An actor class of this name; its `remote` starts one, or finds the one that lives."""
-    return ray.remote(kind).options(name=name, **_OPTIONS | options)
+class NamedActor(NamedTuple):
+    """An actor that may not have been started yet."""
+
+    kind: type
+    name: str
+    options: dict[str, Any]
+
+    def remote(self, *arguments: object) -> Any:
+        """Return the handle of the actor that has the name. Start the actor if there is none. Blocks."""
+        while (handle := find(self.name)) is None:
+            options = {**_OPTIONS, **job_environment.actor_options(), **self.options, "name": self.name}
+            recipe = Recipe(_prepared(self.kind), options, (actor_process.prepare, self.name, *arguments))
+            if self.name == ROUTING:  # it runs the restarter
+                handle = restarter.RAY.create(recipe._replace(options=options | {"max_restarts": -1}))
+            else:
+                handle = restarter.start(recipe)
+            if handle is not None:
+                break
+        return handle
+
+
+def actor(kind: type, name: str, options: dict[str, Any]) -> NamedActor:
+    """Return an actor that is restarted after a failure, once its `remote` has started it."""
+    return NamedActor(kind, name, options)
+
+
+@cache
+def _prepared(kind: type) -> type:
+    """Return a subclass whose constructor first calls a function with the actor's name.
+
+    The function is an argument, because other releases load the class too. See `compatibility`.
+    """
+    construct_base = cast("Any", kind).__init__
+
+    def construct(self: Any, prepare: Callable[[str], None], name: str, *arguments: object) -> None:
+        prepare(name)
+        construct_base(self, *arguments)
+
+    return type(kind.__name__, (kind,), {"__init__": construct})
 
 
 @cache

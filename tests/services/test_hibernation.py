@@ -318,3 +318,20 @@ def test_primary_with_an_open_export_is_not_idle(tmp_path):
         assert idleness.seconds > 0
 
     run_system(tmp_path, case)
+
+
+def test_database_stays_awake_while_rays_head_is_down(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        async def no_head() -> None:
+            raise Unreachable("Ray", "the head node has not responded")
+
+        await world.create("a")
+        hibernating(world)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(world.cluster, "nodes", no_head)
+            with pytest.raises(Unreachable):
+                await world.now.rest(await id_of(world, "a"))
+        assert ("settle", "primary:a") not in world.cluster.done
+        assert await world.now.rest(await id_of(world, "a"))
+
+    run(tmp_path, case)

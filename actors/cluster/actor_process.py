@@ -1,0 +1,57 @@
+"""Prepares the process of a raylite actor on Ray, before the actor's own constructor runs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+import traceback
+from typing import Any
+
+import ray as _ray
+from ray.exceptions import RayError
+
+from raylite.actors import log, machine
+from raylite.actors.cluster import head_status, nodes, ray_private, restart_history
+from raylite.actors.cluster.restarter import Restarter
+from raylite.actors.registry import restarts
+from raylite.actors.service import node_directory
+from raylite.policies import limits
+from raylite.policies.restarts import Cause, cause_of_death
+from raylite.policies.system import ROUTING
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+
+def prepare(name: str) -> None:
+    """Protect the process from the kernel's OOM killer, and start its background work. Never waits for the head."""
+    machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
+    restarts.listeners.add(restart_history.add)
+    machine.here.thread(_announce, "raylite-announce")
+    if name == ROUTING:
+        actor_id = str(ray.get_runtime_context().get_actor_id())
+        machine.here.thread(lambda: _restart_actors(actor_id), "raylite-restarter")
+
+
+def _announce() -> None:
+    with contextlib.suppress(RayError):  # `raylite status` then assumes Ray's default
+        head_status.announce()
+
+
+def _restart_actors(own_id: str) -> None:
+    try:
+        with contextlib.suppress(RayError):
+            if (death := ray_private.previous_death(own_id)) is not None:
+                _report(ROUTING, cause_of_death(death[0]) or Cause.CRASH, death[1])
+        Restarter(_report).run()
+    finally:  # no actor would be restarted any more, so have Ray restart this one
+        traceback.print_exc()
+        time.sleep(limits.LAST_WORDS_SECONDS)
+        os._exit(1)
+
+
+def _report(actor: str, cause: Cause, message: str) -> None:
+    plan = nodes.recall()  # None until the system's first start has chosen the registry's followers
+    if plan is not None:
+        log.keep(node_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
+    restarts.report(actor, cause, message)

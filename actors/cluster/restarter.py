@@ -1,0 +1,196 @@
+"""Restarts raylite's actors in Ray's place (docs/operations/memory.md).
+
+When a node runs short of memory, Ray kills every worker that it would restart before any that it would not. With
+`max_restarts`, all databases of the node would die before the user's actor that took the memory. Only the routing
+actor, which no query needs, is therefore restarted by Ray. It runs the `Restarter`, which restarts all others.
+
+The GCS holds a *recipe* for each actor: its class, options and arguments. The key names the actor and its id, and
+deleting the key cancels the restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
+
+import cloudpickle
+import ray as _ray
+from ray.exceptions import ActorAlreadyExistsError, RayError
+
+from raylite.actors import log
+from raylite.actors.cluster import ray_private
+from raylite.policies.restarts import Cause, cause_of_death
+from raylite.policies.system import NAMESPACE
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+_PREFIX: Final = "recipe/"
+_CHECK_SECONDS: Final = 0.04
+"""Interval at which the states that Ray has sent to this process are checked. That costs no request."""
+_SCAN_SECONDS: Final = 0.5
+"""Interval at which the GCS is asked for new recipes."""
+
+
+class Recipe(NamedTuple):
+    """How to start an actor. `options` includes the actor's name."""
+
+    kind: type
+    options: dict[str, Any]
+    arguments: tuple[object, ...]
+
+
+class Actors(Protocol):
+    """What the restarter needs of Ray. Every method but `is_known_dead` blocks."""
+
+    def keys(self, prefix: bytes) -> list[bytes]:
+        """See `ray_private.kv_keys`."""
+
+    def get(self, key: bytes) -> bytes | None:
+        """See `ray_private.kv_get`."""
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """See `ray_private.kv_put`."""
+
+    def delete(self, key: bytes) -> bool:
+        """See `ray_private.kv_delete`."""
+
+    def create(self, recipe: Recipe) -> Any:
+        """Start an actor and return its handle. Return None if another actor has the name."""
+
+    def follow(self, name: str) -> Any:
+        """Return a handle of the named actor for `is_known_dead`, or None if no actor has the name."""
+
+    def id_of(self, handle: Any) -> str:
+        """See `ray_private.actor_id`."""
+
+    def is_known_dead(self, handle: Any) -> bool:
+        """See `ray_private.is_known_dead`."""
+
+    def death(self, actor_id: str) -> tuple[str, str] | None:
+        """See `ray_private.actor_death`."""
+
+    def kill(self, handle: Any) -> None:
+        """Kill an actor."""
+
+
+class RayActors:
+    """Implements `Actors`."""
+
+    keys, get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
+    put, delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
+    id_of, death = staticmethod(ray_private.actor_id), staticmethod(ray_private.actor_death)
+    is_known_dead = staticmethod(ray_private.is_known_dead)
+
+    def create(self, recipe: Recipe) -> Any:
+        """See `Actors.create`."""
+        try:
+            return ray.remote(recipe.kind).options(**recipe.options).remote(*recipe.arguments)
+        except ActorAlreadyExistsError:
+            return None
+
+    def follow(self, name: str) -> Any:
+        """See `Actors.follow`."""
+        try:
+            handle = ray.get_actor(name, namespace=NAMESPACE)
+        except ValueError:
+            return None
+        handle.__ray_ready__.remote()  # Ray sends an actor's state only to the processes that have called it
+        return handle
+
+    def kill(self, handle: Any) -> None:
+        """See `Actors.kill`."""
+        ray.kill(handle)
+
+
+RAY: Final[Actors] = RayActors()
+
+
+def start(recipe: Recipe, actors: Actors = RAY) -> Any:
+    """Start an actor that is restarted after a failure. Return None if another actor has the name. Blocks."""
+    handle = actors.create(recipe)
+    if handle is not None:
+        key = f"{_PREFIX}{recipe.options['name']}/{actors.id_of(handle)}"
+        actors.put(key.encode(), cloudpickle.dumps(recipe))
+    return handle
+
+
+def cancel(name: str, actors: Actors = RAY) -> None:
+    """Keep the named actor from being restarted, even if it has died already. Blocks."""
+    for key in actors.keys(f"{_PREFIX}{name}/".encode()):
+        actors.delete(key)
+
+
+class Restarter:
+    """Starts each actor that has failed again, from its recipe. A new restarter catches up on what it missed.
+
+    Args:
+        report: Called with the name of each failed actor, the cause and Ray's message.
+        actors: Ray.
+    """
+
+    def __init__(self, report: Callable[[str, Cause, str], None], actors: Actors = RAY) -> None:
+        self._report, self._actors = report, actors
+        self._handles: dict[bytes, Any] = {}
+
+    def run(self) -> NoReturn:
+        """Watch the actors on this thread. While the head is down, the thread blocks."""
+        while True:
+            with contextlib.suppress(RayError):  # the next scan repeats what was left undone
+                self.scan()
+            for _ in range(round(_SCAN_SECONDS / _CHECK_SECONDS)):
+                time.sleep(_CHECK_SECONDS)
+                with contextlib.suppress(RayError):
+                    self.check()
+
+    def scan(self) -> None:
+        """Follow the actors of new recipes, and handle those that have died unobserved."""
+        keys = self._actors.keys(_PREFIX.encode())
+        self._handles = {key: self._handles[key] for key in keys if key in self._handles}
+        for key in keys:
+            if key in self._handles:
+                continue
+            name, actor_id = _parse(key)
+            handle = self._actors.follow(name)
+            if handle is not None and self._actors.id_of(handle) == actor_id:
+                self._handles[key] = handle
+            else:
+                self._handle_death(key)
+
+    def check(self) -> None:
+        """Handle the deaths that Ray has announced."""
+        for key in [key for key, handle in self._handles.items() if self._actors.is_known_dead(handle)]:
+            del self._handles[key]
+            self._handle_death(key)
+
+    def _handle_death(self, key: bytes) -> None:
+        name, actor_id = _parse(key)
+        death = self._actors.death(actor_id)
+        if death is None:  # the GCS has freed the name, but has not recorded the death yet
+            return
+        reason, message = death
+        cause = cause_of_death(reason)
+        recipe = self._actors.get(key) if cause else None
+        successor = self._start(name, recipe) if recipe else None
+        # A successor comes first, so that a crash of this process cannot lose the recipe.
+        is_wanted = self._actors.delete(key)
+        if (
+            successor is not None and not is_wanted
+        ):  # `cancel` came in between, and may have missed the successor
+            self._actors.kill(successor)
+        elif cause and is_wanted:
+            self._report(name, cause, message)
+
+    def _start(self, name: str, recipe: bytes) -> Any:
+        try:
+            loaded = cloudpickle.loads(recipe)
+        except ImportError as error:  # a gateway needs packages that this node may lack
+            log.note(log.Event("problem", f"{name} cannot be restarted: {error}"))
+            return None
+        return start(loaded, self._actors)
+
+
+def _parse(key: bytes) -> tuple[str, str]:
+    name, _, actor_id = key.decode().removeprefix(_PREFIX).rpartition("/")
+    return name, actor_id

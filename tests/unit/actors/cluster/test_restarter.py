@@ -1,0 +1,131 @@
+"""The restarter, against a fake of Ray's actor table and key-value store."""
+
+from __future__ import annotations
+
+import pytest
+
+from raylite.actors.cluster import ray_actors, restarter
+from raylite.actors.cluster.restarter import Recipe, Restarter
+from raylite.policies.restarts import Cause
+
+
+class FakeRay:
+    """A handle is the actor's id."""
+
+    def __init__(self):
+        self.store, self.names, self.deaths, self.created, self.reports = {}, {}, {}, [], []
+        self.get, self.put, self.death, self.id_of = (
+            self.store.get,
+            self.store.__setitem__,
+            self.deaths.get,
+            str,
+        )
+        self.before_create = lambda: None
+
+    def keys(self, prefix):
+        return [key for key in self.store if key.startswith(prefix)]
+
+    def delete(self, key):
+        return self.store.pop(key, None) is not None
+
+    def create(self, recipe):
+        self.before_create()
+        if recipe.options["name"] in self.names:
+            return None
+        self.created.append(recipe)
+        self.names[recipe.options["name"]] = str(len(self.created))
+        return str(len(self.created))
+
+    def follow(self, name):
+        return self.names.get(name)
+
+    def is_known_dead(self, handle):
+        return handle in self.deaths
+
+    def kill(self, handle):
+        self.die(next(name for name, one in self.names.items() if one == handle), "RAY_KILL")
+
+    def die(self, name, reason):
+        self.deaths[self.names.pop(name)] = reason, "Ray's message"
+
+    def restarter(self):
+        made = Restarter(lambda name, cause, _: self.reports.append((name, cause)), self)
+        made.scan()
+        return made
+
+
+SHOP = Recipe(dict, {"name": "primary:shop"}, ("argument",))
+
+
+@pytest.fixture
+def ray():
+    made = FakeRay()
+    restarter.start(SHOP, made)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("reason", "cause"),
+    [("NODE_OUT_OF_MEMORY", Cause.MEMORY), ("SYSTEM_ERROR", Cause.CRASH), ("NODE_DIED", Cause.NODE_LOST)],
+)
+def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
+    watching = ray.restarter()
+    for _ in range(2):
+        ray.die("primary:shop", reason)
+        watching.check()
+        assert "primary:shop" in ray.names
+        watching.scan()
+    assert (ray.created, ray.reports, len(ray.store)) == ([SHOP] * 3, [("primary:shop", cause)] * 2, 1)
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["RAY_KILL", "INTENDED_USER_EXIT", "actor_unschedulable_context", "creation_task_failure_context"],
+)
+def test_actor_that_was_ended_or_cannot_start_stays_dead(ray, reason):
+    watching = ray.restarter()
+    ray.die("primary:shop", reason)
+    watching.check()
+    assert (ray.names, ray.store, ray.reports) == ({}, {}, [])
+
+
+def test_new_restarter_restarts_what_died_before_it(ray):
+    ray.die("primary:shop", "NODE_OUT_OF_MEMORY")
+    ray.restarter()
+    assert ("primary:shop" in ray.names, ray.reports) == (True, [("primary:shop", Cause.MEMORY)])
+
+
+def test_actor_that_another_process_started_first_is_only_reported(ray):
+    ray.die("primary:shop", "SYSTEM_ERROR")
+    other = restarter.start(SHOP, ray)
+    ray.restarter()
+    assert (ray.names, len(ray.store), len(ray.reports)) == ({"primary:shop": other}, 1, 1)
+
+
+def test_cancel_keeps_only_that_dead_actor_from_returning(ray):
+    restarter.start(SHOP._replace(options={"name": "primary:shop2"}), ray)
+    for name in ("primary:shop", "primary:shop2"):
+        ray.die(name, "SYSTEM_ERROR")
+    restarter.cancel("primary:shop", ray)
+    ray.restarter()
+    assert [*ray.names] == ["primary:shop2"]
+
+
+def test_cancel_during_a_restart_ends_the_successor(ray):
+    ray.die("primary:shop", "SYSTEM_ERROR")
+    ray.before_create = lambda: restarter.cancel("primary:shop", ray)
+    ray.restarter().scan()
+    assert (ray.names, ray.store, ray.reports) == ({}, {}, [])
+
+
+def test_ray_restarts_only_the_routing_actor(monkeypatch):
+    fake = FakeRay()
+    monkeypatch.setattr(restarter.RayActors, "create", lambda _, recipe: fake.create(recipe))
+    monkeypatch.setattr(restarter.RayActors, "put", staticmethod(fake.put))
+    monkeypatch.setattr(restarter.RayActors, "id_of", str)
+    monkeypatch.setattr(ray_actors, "find", fake.follow)
+    monkeypatch.setattr(ray_actors.job_environment, "actor_options", dict)
+    for name in ("routing", "follower:0", "follower:0"):
+        ray_actors.actor(FakeRay, name, {}).remote()
+    assert [one.options["max_restarts"] for one in fake.created] == [-1, 0]
+    assert [*fake.store] == [b"recipe/follower:0/2"]

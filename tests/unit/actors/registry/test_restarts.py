@@ -1,0 +1,23 @@
+"""The registry reports why it has replaced an actor."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from tests.unit.actors.registry.test_supervision import World
+
+from raylite.actors.registry import restarts
+from raylite.policies.restarts import Cause
+
+
+@pytest.mark.parametrize(("node_answers", "cause"), [(True, Cause.HUNG), (False, Cause.NODE_LOST)])
+def test_replacement_reaches_the_log_and_the_history(node_answers, cause, caplog, monkeypatch):
+    history, world = [], World()
+    monkeypatch.setattr(restarts, "listeners", [history.append])
+    world.node_answers = node_answers
+    world.miss(3)
+    assert [(one.actor, one.cause) for one in history] == [("primary:shop", cause)]
+    assert [json.loads(line) for line in caplog.messages] == [
+        {"event": "restart", "text": f"primary:shop: {cause}", "role": "primary", "database": "shop"}
+    ]
