@@ -10,8 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import gateways, handles, nodes, system
+from raylite.actors.cluster import gateways, handles, head_status, nodes, restart_history, system
 from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.cluster.head import asked as asked_of_head
 from raylite.actors.cluster.listing import fetch_page, list_databases
 from raylite.actors.cluster.nodes import Home
 from raylite.actors.host.host import Host
@@ -23,10 +24,12 @@ from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
+from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.node_report import NodeReport
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.replication import Replication
+from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.cli import migrations, output
@@ -47,7 +50,8 @@ class SystemStatus(msgspec.Struct, frozen=True):
     """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
     databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
     those that differ from their defaults; hosted: see `Overview`; guests: the guests that `CliSession.activity` chose,
-    by host; starting: the replicas among `missing` whose process has not started; drains: see `Overview`."""
+    by host; starting: the replicas among `missing` whose process has not started; drains: see `Overview`;
+    head: None without Ray; restarts: the recent ones, newest first. Neither affects `is_well`."""
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -61,6 +65,8 @@ class SystemStatus(msgspec.Struct, frozen=True):
     starting: tuple[str, ...] = ()
     drains: tuple[DrainStatus, ...] = ()
     nodes: NodeReport = NodeReport()
+    head: HeadStatus | None = None
+    restarts: tuple[Restart, ...] = ()
 
     @property
     def databases(self) -> int:
@@ -260,8 +266,9 @@ class CliSession:
         statuses = await statuses_of(actors, RaySurroundings())
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
-        homes = await asyncio.to_thread(nodes.homes)
-        running = await asyncio.to_thread(system.running_settings)
+        homes = await asked_of_head(nodes.homes)
+        running = await asked_of_head(system.running_settings)
+        on_ray = nodes.is_connected()
         changed = changed_settings(running.config) if running else {}
         return SystemStatus(
             statuses,
@@ -272,9 +279,11 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
-            nodes=await asyncio.to_thread(node_report),
+            nodes=await asked_of_head(node_report) if on_ray else NodeReport(),
             starting=_starting(missing, homes),
             drains=overview.drains,
+            head=await asked_of_head(head_status.read) if on_ray else None,
+            restarts=await asked_of_head(restart_history.read) if on_ray else (),
         )
 
     async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:

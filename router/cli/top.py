@@ -23,7 +23,7 @@ from raylite.policies.status import ActorStatus, with_current_lag
 from raylite.policies.system import REGISTRY, database_of
 from raylite.router.cli.keyboard import quit_key
 from raylite.router.cli.progress import console
-from raylite.router.cli.wording import counted, fault_tolerance, not_responding, printable
+from raylite.router.cli.wording import counted, not_responding, printable, tolerance_summary
 
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
@@ -174,7 +174,7 @@ def shown(
         )  # fmt: skip
     inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
-    notes = textwrap.wrap(fault_tolerance(system.tolerated_nodes), _NOTE_WIDTH)
+    notes = textwrap.wrap(tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WIDTH)
     return Group(_line(head), *lines, *map(_line, notes), "", table)
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
+
+from raylite.policies.head import HeadStatus
+from raylite.policies.restarts import Cause, Restart
 
 ACTOR_COLUMNS: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
@@ -14,6 +17,7 @@ ACTOR_COLUMNS: Final = {
 """The columns of the table of actors that `--help` explains."""
 MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
 """The measures by which insights can be ranked."""
+_NAMED_ACTORS: Final = 10
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
@@ -41,8 +45,58 @@ def fault_tolerance(nodes: int) -> str:
     """Describe what the loss of nodes does, given the number of nodes that every database's quorum can spare."""
     if not nodes:
         return "No fault tolerance: losing one node can lose committed data."
-    # Ray's processes exit once the head has been unreachable for `gcs_rpc_server_reconnect_timeout_s`.
-    return (
-        f"Committed data survives the loss of any {counted(nodes, 'node')}. "
-        "Losing Ray's head node stops all databases after about 60 s, until Ray and raylite are started again."
-    )
+    return f"Committed data survives the loss of any {counted(nodes, 'node')}."
+
+
+def head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
+    """Describe what the loss of Ray's head node does. The first line is the summary."""
+    if head is None:
+        return []
+    if not head.outlive_seconds:
+        return ["Ray's head node runs all of raylite, and is a single point of failure."]
+    outlive = f"Awake databases keep serving for {_duration(head.outlive_seconds)} without"
+    if head.gcs_fault_tolerance:
+        lines = [
+            f"GCS fault tolerance is on ({head.gcs_storage}). {outlive} Ray's head node, "
+            "and the cluster continues if the head returns in that time."
+        ]
+    else:
+        state = "is off" if head.gcs_storage else "was not detected"
+        lines = [
+            f"Ray's head node is a single point of failure: GCS fault tolerance {state}. {outlive} the head. "
+            "A new head needs a restart of Ray on every node, and `raylite up`."
+        ]
+    if not tolerated_nodes and any(one.startswith("follower:") for one in head.actors):
+        lines[0] += " A database can lose its quorum with the head's followers, and then stops at once."
+    # Other copies take over from a follower or replica.
+    if stopping := [one for one in head.actors if not one.startswith(("follower:", "replica:"))]:
+        more = f" and {len(stopping) - _NAMED_ACTORS:,} more" if len(stopping) > _NAMED_ACTORS else ""
+        lines.append(f"These actors stop with the head: {', '.join(stopping[:_NAMED_ACTORS])}{more}.")
+    return lines
+
+
+def tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
+    """Combine `fault_tolerance` with the summary of `head_loss`, if raylite runs on more than the head."""
+    summary = head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
+    return " ".join([fault_tolerance(tolerated_nodes), *summary])
+
+
+def restart_lines(restarts: Sequence[Restart], now: float) -> list[str]:
+    """Describe the newest restarts, one line for each actor and cause."""
+    lines = [
+        f"{one.actor} restarted {_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"
+        + (f" ({one.count:,} times)" if one.count > 1 else "")
+        for one in restarts[:_NAMED_ACTORS]
+    ]
+    if len(restarts) > _NAMED_ACTORS:
+        lines.append(f"`raylite status --json` lists {len(restarts) - _NAMED_ACTORS:,} more restarts.")
+    if any(one.cause is Cause.MEMORY for one in restarts):
+        lines.append("Ray killed actors because a node ran out of memory. See docs/operations/memory.md.")
+    return lines
+
+
+def _duration(seconds: int, *, exact: bool = True) -> str:
+    for unit, size in (("h", 3600), ("min", 60)):
+        if seconds >= 2 * size and not (exact and seconds % size):
+            return f"{seconds // size:,} {unit}"
+    return f"{seconds:,} s"

@@ -26,7 +26,7 @@ from raylite.router.cli.ui.sql_tab import SqlTab
 from raylite.router.cli.ui.tables_tab import TablesTab
 from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.cli.ui.watched import Watched
-from raylite.router.cli.wording import fault_tolerance
+from raylite.router.cli.wording import tolerance_summary
 from raylite.router.client.sync import Database
 
 _EVERY: Final = 2.0
@@ -69,7 +69,7 @@ class Pages:
                 figure(f"{watched.status.hosted:,}", "in hosts")
                 figure(f"{watched.status.asleep:,}", "hibernating")
             if watched.status.actors:  # there are none until the first status arrives
-                tolerance.set_text(fault_tolerance(watched.status.tolerated_nodes))
+                tolerance.set_text(tolerance_summary(watched.status.tolerated_nodes, watched.status.head))
             draw(chart, lines("Queries per second, by region", watched.series("", lambda one: one.queries)))
 
         ui.timer(_EVERY, show)

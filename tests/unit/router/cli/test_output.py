@@ -158,11 +158,7 @@ def test_help_names_the_columns_as_the_table_does() -> None:
     ("nodes", "expected"),
     [
         (0, "No fault tolerance: losing one node can lose committed data."),
-        (
-            1,
-            "Committed data survives the loss of any 1 node. Losing Ray's head node stops all databases "
-            "after about 60 s, until Ray and raylite are started again.",
-        ),
+        (1, "Committed data survives the loss of any 1 node."),
     ],
 )
 def test_status_states_the_fault_tolerance(

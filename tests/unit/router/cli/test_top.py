@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from raylite.policies.head import HeadStatus
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.keyboard import quit_key
 from raylite.router.cli.session import SystemStatus
@@ -100,11 +101,12 @@ def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
 
 def test_notes_are_complete_in_80_columns() -> None:
     actors = (copy("primary:shop", Work()), ActorStatus("registry", "primary", "weur", 2, "open"))
-    head, *lines = frame(SystemStatus(actors, (), 2, asleep=3))
+    ray_head = HeadStatus("redis", True, 600, ())
+    head, *lines = frame(SystemStatus(actors, (), 2, asleep=3, head=ray_head))
     assert head.endswith("0 queries/s, 4 databases (3 hibernating)")
-    assert " ".join(lines[:2]) == (
-        "Committed data survives the loss of any 2 nodes. Losing Ray's head node stops all databases after about "
-        "60 s, until Ray and raylite are started again."
+    assert " ".join(lines[:3]) == (
+        "Committed data survives the loss of any 2 nodes. GCS fault tolerance is on (redis). Awake databases keep "
+        "serving for 10 min without Ray's head node, and the cluster continues if the head returns in that time."
     )
     assert (
         frame(SystemStatus(actors, (), 0))[1]
