@@ -17,6 +17,7 @@ import msgspec
 from raylite.actors.cluster import (
     data_format,
     handles,
+    job_environment,
     nodes,
     preflight,
     processes,
@@ -39,6 +40,7 @@ from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
 from raylite.policies.config import checked_config, extra_takeover_seconds
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
+from raylite.policies.head import RECONNECT_VARIABLE
 from raylite.policies.placement import choose_followers
 from raylite.policies.quorum import Member, Members, majority
 from raylite.policies.rebuilt import Recovery
@@ -56,6 +58,8 @@ NODE_ENVIRONMENT = {
     "RAY_worker_niceness": "0",
     # Otherwise a node that is to end first waits for its actors to leave by themselves, which detached ones never do.
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
+    # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
+    RECONNECT_VARIABLE: str(limits.HEAD_RECONNECT_SECONDS),
 }
 """Of the Ray nodes that raylite starts itself, unless the user has set it."""
 
@@ -162,6 +166,7 @@ def start_ray(address: str) -> None:
     check_not_ray_client(address)
     for name, value in NODE_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
+    ray_private.reread_settings()
     if address == "local":
         ip = ray_node.node_ip()
         with ray_node.listening_on(ip), ray_node.adjusted_commands(), uv_run.unneeded():
@@ -280,6 +285,7 @@ def start_system(
     # A later start goes on without some disks.
     least = len(others) if members is None else (len(others) + 1) // 2
     _keep(others, directory, record, members, survey.next_number(held, sites), least)
+    job_environment.choose()
     preflight.check_nodes([one for one in there if one.id in {site.node for site in sites}], settings)
     started = {site.follower: handles.start_follower(site, settings) for site in sites}
     routing = handles.start_routing(sites=sites)
@@ -291,15 +297,16 @@ def start_system(
     _found_registry(record, members, started)
     plan = RegistryPlan(record, members, sites, settings, goal)
     nodes.remember(plan)
-    registry = handles.start_registry(plan)
-    _wait_until_open(registry, patience + 2 * extra_takeover_seconds(settings.config))
+    _wait_until_open(plan, patience + 2 * extra_takeover_seconds(settings.config))
     ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
 
-def _wait_until_open(registry: Any, patience: float) -> None:
+def _wait_until_open(plan: RegistryPlan, patience: float) -> None:
+    """Start the registry, and wait until it is open."""
     end = time.monotonic() + patience
     while True:
+        registry = handles.start_registry(plan)  # a restarted actor has a new handle
         try:
             ray_actors.wait_for([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:
