@@ -269,7 +269,7 @@ class Follower(Service):
             "SQLite file"
             for database, mark in (self._logs.conflicts.items() if self._logs else ())
         ]
-        problems = (*conflicts, *damaged, *unseen, *self._room_problems())
+        problems = (*conflicts, *damaged, *unseen, *self._room_problems(), *self.port_problems())
         state = "storing" if self._logs is not None else "opening its journal"
         return ActorStatus(
             self.name,

@@ -105,6 +105,7 @@ class Host(Service):
             "serving",
             databases=len(self.guests),
             capacity=self._capacity,
+            problems=self.port_problems(),
             work=msgspec.structs.replace(self.served.work),
         )
         return self._monitor.summarize(own)
