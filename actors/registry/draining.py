@@ -23,9 +23,9 @@ from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.retirement import Retirement
 from raylite.policies import limits
 from raylite.policies.draining import DrainStatus, has_other_node
-from raylite.policies.errors import Error, NotAllowed
+from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
 from raylite.policies.status import Overview
-from raylite.policies.system import REGISTRY, ROUTING, Settings, Site
+from raylite.policies.system import REGISTRY, ROUTING, Node, Settings, Site
 
 _NO_OTHER_NODE = "there is no other node that raylite may use"
 
@@ -71,16 +71,16 @@ class Drains:
         """See `Registry.drain`."""
         async with self._checking:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining():
-                nodes = await self._surveyor.live()
-                if any(one.id == node for one in nodes):
-                    if self._settings.virtual or not has_other_node(nodes, self._held(), (node,)):
-                        raise NotAllowed(
-                            f"draining node {node[:8]}",
-                            f"Nothing was changed, because {_NO_OTHER_NODE}. Add a node first, or stop raylite "
-                            "with `raylite down`. See docs/operations/draining.md.",
-                        )
-                    await self._cluster.request_drain(node, True)
-        return await self.status(node) or DrainStatus(node)
+                if not self._has_other_node(await self._surveyor.live(), (node,)):
+                    raise NotAllowed(
+                        f"draining node {node[:8]}",
+                        f"Nothing was changed, because {_NO_OTHER_NODE}. Add a node first, or stop raylite "
+                        "with `raylite down`. See docs/operations/draining.md.",
+                    )
+                await self._cluster.request_drain(node, True)
+        if (status := await self.status(node)) is None:
+            raise DrainIncomplete(node[:8], "the drain was undone")
+        return status
 
     async def undo(self, node: str) -> None:
         """See `Registry.undrain`."""
@@ -96,19 +96,19 @@ class Drains:
     async def status(self, node: str) -> DrainStatus | None:
         """See `Registry.drain_status`."""
         await self._check()
-        if node in self._statuses or any(
-            one.id == node and not one.draining for one in await self._surveyor.live()
-        ):
-            return self._statuses.get(node)
-        return DrainStatus(node)
+        if node in self._statuses:
+            return self._statuses[node]
+        is_in_use = any(one.id == node and not one.draining for one in await self._surveyor.live())
+        return None if is_in_use else DrainStatus(node)
 
     def described(self, overview: Overview) -> Overview:
         """Add the drains to an overview, and leave out the followers that were stopped on purpose."""
         actors = tuple(one for one in overview.actors if one not in self._surveyor.retired)
         return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._statuses.values()))
 
-    def _held(self) -> set[str]:
-        return {site.node for site in self._surveyor.sites}
+    def _has_other_node(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
+        held = {site.node for site in self._surveyor.sites}
+        return not self._settings.virtual and has_other_node(nodes, held, leaving)
 
     async def _check(self) -> None:
         async with self._checking:
@@ -122,64 +122,66 @@ class Drains:
             self._seen, self._verify_at = draining, boottime() + limits.DRAINED_CHECK_SECONDS
 
     async def _advance(self, draining: Mapping[str, bool]) -> None:
+        """Find out what is left on each node, and start the next steps."""
         nodes, sites = await self._surveyor.live(), self._surveyor.sites
-        alive = {node.id for node in nodes}
-        can_leave = not self._settings.virtual and has_other_node(nodes, self._held(), draining)
+        alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
         actors = await self._actors_on(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
-        to_replace: list[str] = []
-        retired: set[str] = set()
         for node, by_ray in draining.items():
             own = [site for site in sites if site.node == node]
-            followers, there = [site.follower for site in own], [a for a, at in actors.items() if at == node]
-            if by_ray and not (own or there):  # the autoscaler removes a node that raylite has never used
-                continue
-            if by_ray and not self._seen.get(node):  # Ray forgets the notice when the node ends
-                await self._cluster.request_drain(node, True)
-            databases = await self._retirement.remaining(followers)
-            if databases:
-                to_replace += followers
-                if node in alive and not by_ray and not {*followers} <= {*there}:
-                    await self._cluster.start_followers(own)  # a database chose them just before the drain
-            elif self._surveyor.has_surveyed and {*there} <= {*followers}:
-                await self._stop_followers(followers, there)
-                retired.update(followers)
-                there = []
-                if node not in alive:
-                    await self._cluster.request_drain(node, False)
-                    continue
-            problems = [self._evacuation.problems.get(actor, "") for actor in there]
-            problems.append(self._retirement.problem if databases else "")
-            problems.append(
-                "" if self._surveyor.has_surveyed else "the registry is still looking for followers"
-            )
-            problem = next(filter(None, problems), "") if can_leave or not there else _NO_OTHER_NODE
-            statuses[node] = DrainStatus(node, by_ray, tuple(there), databases, problem)
+            there = tuple(actor for actor, where in actors.items() if where == node)
+            if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
+                status = await self._check_node(DrainStatus(node, by_ray, there), own, is_alive=node in alive)
+                statuses[node] = msgspec.structs.replace(status, problem=self._problem(status, can_leave))
 
-        working = [node for node, status in statuses.items() if not status.done]
-        if any(node not in self._statuses or (draining[node] and not can_leave) for node in working):
+        unfinished = [one for one in statuses.values() if not one.done]
+        # A node that raylite cannot leave may end at any moment, so the uploads are repeated.
+        if any(one.node not in self._statuses or (one.by_ray and not can_leave) for one in unfinished):
             self._evacuation.upload()
         self._log_changes(statuses)
-        self._statuses, self._surveyor.retired = statuses, retired
-        own_followers = {site.follower for site in sites}
-        movable = {actor: node for actor, node in actors.items() if can_leave and actor not in own_followers}
+        done = {node for node, status in statuses.items() if status.done}
+        self._surveyor.retired = {site.follower for site in sites if site.node in done}
+        self._statuses = {node: one for node, one in statuses.items() if node in alive or node not in done}
+
+        # A follower shows that a node works. Without one, Ray could start a moved actor where it was.
+        has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
+        followers = {site.follower for site in sites}
+        movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
         self._evacuation.advance(movable, self._due.set)
-        self._retirement.replace(to_replace if can_leave else ())
+        members_on = {one.node for one in unfinished if one.databases and can_leave}
+        self._retirement.replace([site.follower for site in sites if site.node in members_on])
+        for node in sorted(done - alive):
+            await self._cluster.request_drain(node, False)
+
+    async def _check_node(self, found: DrainStatus, sites: Sequence[Site], *, is_alive: bool) -> DrainStatus:
+        """Count the databases that need a node's followers. Stop the followers if nothing else is left there."""
+        followers, running = [site.follower for site in sites], {*found.actors}
+        if found.by_ray and not self._seen.get(found.node):  # Ray forgets the notice when the node ends
+            await self._cluster.request_drain(found.node, True)
+        databases = await self._retirement.remaining(followers)
+        if databases and is_alive and not found.by_ray and not running.issuperset(followers):
+            await self._cluster.start_followers(sites)  # a new database chose them just before the drain
+        if databases or not self._surveyor.has_surveyed or not running.issubset(followers):
+            return msgspec.structs.replace(found, databases=databases)
+        await self._stop_followers(followers, found.actors)
+        return msgspec.structs.replace(found, actors=())
+
+    def _problem(self, status: DrainStatus, can_leave: bool) -> str:
+        if not self._surveyor.has_surveyed:
+            return "the registry is still looking for followers"
+        if not status.done and not can_leave:
+            return _NO_OTHER_NODE
+        problems = [self._evacuation.problems.get(actor, "") for actor in status.actors]
+        return next(filter(None, problems), self._retirement.problem if status.databases else "")
 
     async def _actors_on(self, nodes: Collection[str], sites: Sequence[Site]) -> dict[str, str]:
         """Return the node of each actor that runs on one of these nodes."""
         if not nodes:
             return {}
-        cluster = self._cluster
-        names = [
-            ROUTING,
-            REGISTRY,
-            *await cluster.hosts(),
-            *await cluster.copies(),
-            *await cluster.gateways(),
-        ]
-        names += [site.follower for site in sites if site.node in nodes]
-        found = {name: (await cluster.whereabouts(name)).node for name in names}
+        names = [ROUTING, REGISTRY, *(site.follower for site in sites if site.node in nodes)]
+        for listing in (self._cluster.hosts, self._cluster.copies, self._cluster.gateways):
+            names += await listing()
+        found = {name: (await self._cluster.whereabouts(name)).node for name in names}
         return {name: node for name, node in found.items() if node in nodes}
 
     async def _stop_followers(self, followers: Collection[str], running: Collection[str]) -> None:

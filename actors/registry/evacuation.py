@@ -26,6 +26,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.status import BLOCKED
 from raylite.policies.system import REGISTRY, ROUTING, Settings, Site, database_of, primary_name
 
 T = TypeVar("T")
@@ -140,13 +141,12 @@ class Evacuation:
         await self._cluster.actor(Routing, ROUTING).replace_registry(node)
 
     async def _move_dedicated(self, actor: str, node: str) -> None:
-        entry = self._databases.active(database_of(actor))
-        if entry is None or actor != primary_name(entry.name):
-            await self._moves.relocate(actor, node)
-            return
-        target = await self._target(entry.region)
-        await self._prefetch(entry, target)
-        await self._moves.relocate(actor, node, target.node)
+        entry, destination = self._databases.active(database_of(actor)), ""
+        if entry is not None and actor == primary_name(entry.name) and node in self._surveyor.draining:
+            destination = (await self._target(entry.region)).node
+            await self._prepare(entry, destination)
+        if node in self._surveyor.draining:  # the drain may have been undone meanwhile
+            await self._moves.relocate(actor, node, destination)
 
     async def _move_host(self, host: HostSupervisor) -> None:
         """Move the guests, the busiest first, and then stop the host."""
@@ -164,20 +164,26 @@ class Evacuation:
             return
         if actor == primary_name(entry.name):
             node = await self._moves.next_node(actor, source)
-            sites = await self._surveyor.available(cached=True)
-            if site := next((one for one in sites if one.node == node), None):
-                await self._prefetch(entry, site)
-        await self._moves.evacuate(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._prepare(entry, node)
+        if source.is_draining:
+            await self._moves.evacuate(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
 
-    async def _prefetch(self, entry: DatabaseEntry, target: Site) -> None:
-        """Download a database to the target's node while the old primary serves. Raise if it could not open there."""
-        if not self._settings.cold:
-            return
-        primary = self._cluster.actor(Primary, primary_name(entry.name), host=entry.host)
-        with contextlib.suppress(Error):  # the followers have what cold storage lacks
-            await primary.flush()
-        follower = self._cluster.actor(Follower, target.follower, seconds=limits.DRAIN_PREFETCH_SECONDS)
-        await follower.prefetch(entry.database_id)
+    async def _prepare(self, entry: DatabaseEntry, node: str) -> None:
+        """Download a database to a node while the old primary serves. Raise if the primary should stay for now."""
+        actor, state = primary_name(entry.name), ""
+        primary = self._cluster.actor(Primary, actor, host=entry.host)
+        with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
+            state = (await primary.status()).state
+            if state != BLOCKED:
+                await primary.flush()
+        if state == BLOCKED:  # a primary elsewhere would open without the missing write
+            raise Unreachable(
+                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
+            )
+        sites = await self._surveyor.available(cached=True)
+        if name := next((site.follower for site in sites if site.node == node), ""):
+            follower = self._cluster.actor(Follower, name, seconds=limits.DRAIN_PREFETCH_SECONDS)
+            await follower.prefetch(entry.database_id)
 
     async def _target(self, region: str) -> Site:
         """Choose a follower on a node that stays, as near to the region as possible."""

@@ -26,6 +26,8 @@ _DATABASES_AT_ONCE: Final = 64
 _PAGE_DATABASES: Final = 8 * _DATABASES_AT_ONCE
 _REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
 """Time that one replacement holds its turn. The primary continues a slower one, and the next pass asks again."""
+_YIELD_SECONDS: Final = 10.0
+"""Time that a pass waits for primaries to move. The download of a large database must not hold up the others."""
 _HIBERNATION_ATTEMPTS: Final = 10
 
 
@@ -67,10 +69,12 @@ class Retirement:
             self.problem = ""
 
     async def run(self, is_quiet: asyncio.Event) -> None:
-        """Make a pass after each call of `replace`, until cancelled. A pass starts only while `is_quiet` is set."""
+        """Make a pass after each call of `replace`, until cancelled. A pass first waits a while for `is_quiet`."""
         while True:
             await self._due.wait()
-            await is_quiet.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_YIELD_SECONDS):
+                    await is_quiet.wait()
             self._due.clear()
             try:
                 await self._await_spares()

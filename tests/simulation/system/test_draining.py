@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from itertools import count
 
+import msgspec
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_placement import ask, created
@@ -16,6 +18,7 @@ from raylite.actors.registry.audit import followers_of
 from raylite.policies import limits
 from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
+from raylite.policies.status import BLOCKED
 from raylite.policies.system import REGISTRY, ROUTING
 from raylite.router.client.draining import next_status
 
@@ -148,9 +151,9 @@ def test_drain_on_a_notice_survives_crashes_of_the_registry():
     async def use(system, driver):
         databases = await populated(system, driver, own="dedicated", guest="shared")
         async with writing(*databases):
-            system.drains[NODE] = True
+            first, system.drains[NODE] = system.service("primary:own"), True
             for moment in (
-                lambda: "primary:own" not in system.actors,
+                lambda: first.is_fenced,
                 lambda: "host:enam:0" not in system.actors,
                 lambda: FOLLOWER not in followers_of(system.members),
             ):
@@ -243,5 +246,34 @@ def test_primary_stays_while_it_could_not_open_elsewhere():
         await insert(database, 1)
         system.bucket.error = None
         await drained(driver)
+
+    used(use)
+
+
+def test_followers_of_a_dead_node_are_replaced_on_request():
+    async def use(system, driver):
+        limits.FOLLOWER_GONE_SECONDS = 600.0
+        await populated(system, driver, guest="shared")
+        node = system.actors[max(await members(driver, "guest"))].node.name
+        (follower,) = on_node(system, node)
+        system.power_off(node)
+        assert not (await ask(driver, "drain", node)).done
+        await drained(driver, node)
+        assert follower not in await members(driver, "guest")
+        assert not system.drains
+
+    used(use)
+
+
+def test_blocked_primary_stays_on_its_node():
+    async def use(system, driver):
+        await populated(system, driver, own="dedicated")
+        primary = system.service("primary:own")
+        blocked = msgspec.structs.replace(await driver.around.call("primary:own", "status"), state=BLOCKED)
+        primary.status = partial(asyncio.sleep, 0, blocked)
+        await ask(driver, "drain", NODE)
+        with pytest.raises(DrainIncomplete, match="evidence of a lost write"):
+            await drained(driver, seconds=12.0)
+        assert system.service("primary:own") is primary
 
     used(use)
