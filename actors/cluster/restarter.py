@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, NoReturn, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
 import cloudpickle
 import ray as _ray
@@ -184,7 +184,7 @@ class Restarter:
 
     def _start(self, name: str, recipe: bytes) -> Any:
         try:
-            loaded = cloudpickle.loads(recipe)
+            loaded = cast("Recipe", cloudpickle.loads(recipe))
         except ImportError as error:  # a gateway needs packages that this node may lack
             log.note(log.Event("problem", f"{name} cannot be restarted: {error}"))
             return None

@@ -176,11 +176,11 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
-    for line in restart_lines(found.restarts, time.time()):
-        console.print(Text(printable(line), style="yellow"))
+    for restart in restart_lines(found.restarts, time.time()):
+        console.print(Text(printable(restart), style="yellow"))
     console.print(fault_tolerance(found.tolerated_nodes))
-    for line in head_loss(found.head, found.tolerated_nodes):
-        console.print(Text(printable(line)))
+    for effect in head_loss(found.head, found.tolerated_nodes):
+        console.print(Text(printable(effect)))
     if found.crowded:
         console.print(
             "Some databases have several followers on one node, although other nodes are available. "
