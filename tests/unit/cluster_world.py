@@ -115,5 +115,8 @@ class FakeCluster:
     async def note_registry_members(self, members: Members) -> None:
         self.done.append(("registry members", *(one.follower for one in members.current)))
 
+    async def draining(self) -> dict[str, bool]:
+        return {}
+
     def directory(self, database_id: str, role: str) -> str:
         return f"databases/{database_id}/{role}"
