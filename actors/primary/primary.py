@@ -198,6 +198,7 @@ class Primary(ControlMethods):
             self.archiving.state() if self.archiving else None,
             self._duties.verified_seconds if self._duties else None,
             [
+                *self.port_problems(),
                 as_problem(full) if full else "",
                 self._problem,
                 *(self._duties.problems if self._duties else []),
