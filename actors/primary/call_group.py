@@ -13,11 +13,12 @@ from raylite.actors.machine import boottime
 from raylite.actors.primary.call_run import TRANSACTION, CallRun, CallSite, Evicted
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.write_request import WriteRequest
+from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.request import SEE_QUERIES
 from raylite.policies import limits
 from raylite.policies.calls import Call, Returned
-from raylite.policies.errors import Error, Overloaded
+from raylite.policies.errors import Cancelled, Error, Overloaded
 from raylite.policies.query import Mode, Query, Statement
 
 
@@ -97,6 +98,8 @@ class CallGroup:
         call, file = request.query, self._file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         ran = file.known(call)
+        if ran is None and call.number in cancelled_queries:
+            ran = file.skip(Cancelled(f"the function {call.function}"))
         if ran is None and boottime() >= request.start_by:
             what = f"the call timed out waiting for earlier queries on database {self._site.database!r}"
             ran = file.skip(Overloaded(what, len(self.requests), SEE_QUERIES))

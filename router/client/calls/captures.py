@@ -7,6 +7,8 @@ calls, and the function can change its own copy. Comparing them is many times fa
 from __future__ import annotations
 
 import dis
+import logging
+import re
 from functools import lru_cache, partial
 from operator import is_
 from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, ModuleType
@@ -24,7 +26,8 @@ _OBJECTS: Final = 250
 """A function that captures more objects is pickled for each call."""
 _IMMUTABLE: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
-)
+) | {re.Pattern, logging.Logger}
+"""Types whose pickle cannot change. That of a logger has only its name."""
 _COLLECTIONS: Final = frozenset((tuple, list, set, frozenset))
 _GLOBAL_OPERATIONS: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
 _UNBOUND: Final = object()
