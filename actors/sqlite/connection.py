@@ -9,6 +9,7 @@ from typing import Final
 import apsw
 from apsw import sqlite_extra
 
+from raylite.actors.sqlite import vec1
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
@@ -21,7 +22,7 @@ _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else 
 
 
 def connect(path: str, flags: int, *, guest: bool = False, statements: int = STATEMENTS_KEPT) -> Connection:
-    """Open a connection with foreign keys, REGEXP and raylite's limits. Closing it does not checkpoint.
+    """Open a connection with foreign keys, REGEXP, vec1 and raylite's limits. Closing it does not checkpoint.
 
     Args:
         path: The database file.
@@ -34,6 +35,7 @@ def connect(path: str, flags: int, *, guest: bool = False, statements: int = STA
         made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
         made.load_extension(str(_REGEXP))
         made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
+    vec1.load_restricted(made)
     connection: Connection = made
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)

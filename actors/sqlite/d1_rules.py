@@ -76,12 +76,19 @@ _OWN_FUNCTIONS: Final = frozenset(
     }
 )  # fmt: skip
 """What SQLite itself calls for ALTER TABLE, and lets nobody else call."""
+_VECTOR_FUNCTIONS: Final = frozenset(
+    {
+        "raylite_vector_candidates", "raylite_vector_changed", "raylite_vector_check", "raylite_vector_indexes",
+        "raylite_vector_metric", "vec1_cos_distance", "vec1_from_json", "vec1_l2_distance", "vec1_to_json",
+    }
+)  # fmt: skip
+"""D1 has none of these. The triggers of a vector index call some of them."""
 _RESERVED: Final = "_cf_"
 
 
 def function_passes(name: str) -> bool:
     """Whether SQL may call it."""
-    return name.lower() in _FUNCTIONS or name in _OWN_FUNCTIONS
+    return name.lower() in _FUNCTIONS or name in _OWN_FUNCTIONS or name.lower() in _VECTOR_FUNCTIONS
 
 
 def pragma_passes(name: str, argument: str | None) -> bool:

@@ -15,6 +15,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
+from raylite.actors.sqlite.vector_guard import check_statement
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.sql_tokens import TokenKind, quoted, tokens, unquoted
@@ -73,6 +74,7 @@ class DumpIdioms:
         """Add the declared virtual tables to the schema. Their shadow tables are read-only from then on."""
         pending, self._pending = self._pending, []
         for name, sql in pending:
+            check_statement(sql, readonly=False)
             try:
                 self._as_user(f"EXPLAIN {sql}")
                 self._insert_schema_row(name, sql)

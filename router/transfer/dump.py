@@ -5,6 +5,7 @@ other indexes. Tables and unique indexes precede all rows, because SQLite cannot
 
 Whatever a database holds must import again. So a dump switches off a kind of constraint that its rows violate. A
 virtual table is written as the sqlite3 shell writes it: its shadow tables, and a row for `sqlite_schema`.
+A vector index is written last, as a row that asks the primary to build it.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ import msgspec
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.vector_files import take_indexes
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.policies.sql_tokens import TokenKind, quoted, tokens_of
+from raylite.policies.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
 from raylite.router.transfer.literals import literal, text_literal
 
 __all__ = ["Selection", "dump", "literal", "quoted"]
@@ -78,7 +81,7 @@ def dump(
     """Yield the statements, each with its semicolon. Blocks, and holds one row in memory.
 
     Args:
-        database: A private copy of the database.
+        database: A private copy of the database. Its vector indexes are removed.
         selection: What to include.
         should_stop: Polled during long scans.
 
@@ -92,7 +95,9 @@ def dump(
     try:
         add_functions(connection)
         connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
+        indexes = take_indexes(connection) or []
         yield from _statements(connection, selection)
+        yield from _vector_indexes(indexes, selection)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
     except apsw.Error as error:
@@ -205,6 +210,16 @@ def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
         name, sql = apsw.format_sql_value(table.name), apsw.format_sql_value(table.sql)
         yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table',{name},{name},0,{sql});"
     yield "PRAGMA writable_schema=RESET;"
+
+
+def _vector_indexes(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
+    """Write the requests that build the indexes again. A model is derived from the rows, so it counts as data."""
+    selected = [one for one in indexes if selection.schema and selection.has(one.table)]
+    if selected:
+        yield f"{CREATE_REQUESTS};"
+    for index in selected:
+        values = msgspec.structs.astuple(index if selection.data else index.untrained())
+        yield f"INSERT OR REPLACE INTO {REQUESTS} VALUES({','.join(map(literal, values))});"
 
 
 def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Copy a user's SQLite database into a file whose pages the primary can adopt."""
+"""Copy a user's SQLite database into a file whose pages the primary can adopt, and finish an exported file."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.sqlite.sqlite_file import IMPORT_INTACT
+from raylite.actors.sqlite.vector_files import reduce_indexes
 from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.transfers import Stop
 from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
+from raylite.router.transfer.moving import beside
 
 _PROGRESS_STEPS: Final = 100_000
 _PAGE_SIZE: Final = slice(16, 18)
@@ -45,6 +47,27 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
             "Let SQLite roll it back with `sqlite3 FILE 'PRAGMA quick_check'`, then import the file again. "
             "Do not delete the journal.",
         ) from error
+
+
+def make_portable(path: Path, stop: Stop) -> None:
+    """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
+    connection = viewed(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE))
+    try:
+        connection.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
+        add_functions(connection)
+        if reduce_indexes(connection):
+            # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
+            with beside(path) as compact:
+                connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
+                connection.close()
+                with translated(path):
+                    compact.replace(path)
+    except apsw.InterruptError as error:
+        raise Interrupted("the export") from error
+    except apsw.Error as error:
+        raise translate(error, str(path)) from error
+    finally:
+        connection.close(True)
 
 
 def _rebuild(path: Path, target: Path, stop: Stop) -> None:

@@ -1,0 +1,65 @@
+"""Keep users' SQL away from the objects of vector indexes.
+
+SQLite does not protect vec1's backing tables, and its authorizer cannot tell vec1's statements from a user's. It also
+reports neither the parent of a foreign key nor every table of a join. So this check reads the SQL text. That suffices,
+because SQL can reach an object only through a statement that names it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from raylite.policies.errors import NotAllowed
+from raylite.policies.sql_tokens import TokenKind, first_word, tokens, unquoted
+from raylite.policies.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, is_internal
+
+USE_VECTOR_API: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
+_VEC1_TABLE: Final = re.compile(rf"{PREFIX}\d+")
+_ROW_STATEMENTS: Final = frozenset({"SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "VALUES"})
+_SHOWN_CHARACTERS: Final = 80
+
+
+def check_statement(sql: str, *, readonly: bool) -> None:
+    """Raise `NotAllowed` if one statement changes an internal object, builds on one, or queries a vec1 table."""
+    word = first_word(sql)
+    if (readonly and word == "PRAGMA") or creates_requests(sql):
+        return
+    for name in internal_names(sql):
+        if readonly and not _VEC1_TABLE.fullmatch(name):
+            continue
+        if word != "INSERT" or name != REQUESTS:
+            raise _refusal(name)
+
+
+def check_table(name: str) -> None:
+    """Raise `NotAllowed` if rows must not be loaded into this table."""
+    if is_internal(name):
+        raise _refusal(name)
+
+
+def internal_names(sql: str) -> Iterator[str]:
+    """Yield, in lower case, each token that SQLite could read as the name of an internal object.
+
+    SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
+    """
+    has_values = first_word(sql) in _ROW_STATEMENTS
+    previous, has_from = "", False
+    for token in tokens(sql):
+        is_value = has_values and (previous == "=" or (previous in ("(", ",") and not has_from))
+        if not (token.kind is TokenKind.STRING and is_value) and is_internal(name := unquoted(token)):
+            yield name.lower()
+        previous, has_from = token.text, has_from or token.text.upper() == "FROM"
+
+
+def creates_requests(sql: str) -> bool:
+    """Return whether this is `CREATE_REQUESTS`, as written or as SQLite stores it."""
+    text = sql.strip().removesuffix(";")
+    return text in (CREATE_REQUESTS, CREATE_REQUESTS.replace(" IF NOT EXISTS", ""))
+
+
+def _refusal(name: str) -> NotAllowed:
+    return NotAllowed(
+        f"using {name[:_SHOWN_CHARACTERS]!r}, a name that is reserved for vector indexes,", USE_VECTOR_API
+    )

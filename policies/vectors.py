@@ -1,0 +1,123 @@
+"""The names, requests and descriptions of vector indexes (docs/internals/vector-indexes.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+
+PREFIX: Final = "_raylite_vector_"
+"""Begins the name of every table, index and trigger that belongs to a vector index."""
+NOT_INTERNAL: Final = f"name NOT GLOB '{PREFIX}*'"
+"""An SQL condition that leaves those objects out of a list."""
+REQUESTS: Final = f"{PREFIX}requests"
+CREATE_REQUESTS: Final = (
+    f"CREATE TABLE IF NOT EXISTS {REQUESTS} (table_name TEXT COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
+    "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
+    "model BLOB, PRIMARY KEY (table_name, column_name))"
+)
+"""The only such table that clients write. Dumps contain this statement, so it must never change."""
+
+DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
+ELEMENT_BYTES: Final = 4
+MAX_SQUARED_NORM: Final = 1e30
+"""Keeps the distance between any two vectors finite in 32-bit arithmetic."""
+TUNED_K: Final = 10
+"""An index is tuned for this many neighbours. A search for fewer does the same work."""
+MIN_OVERSAMPLING: Final = 10
+"""The index proposes at least this many candidates for each row that a search asks for."""
+_RETRAINING_GROWTH: Final = 4
+
+
+class IndexRequest(msgspec.Struct, frozen=True):
+    """A row of the requests table, which asks the primary to create or drop the index of a column.
+
+    Attributes:
+        dimensions: The number of elements in each vector, or 0 to drop the index.
+        trained_rows: The number of vectors that the table had at training.
+        probes: The number of buckets that a search scans.
+        oversampling: The number of candidates that a search reranks for each row of its result.
+        recall: The recall that the client measured with these settings.
+        model: The result of `vec1_train`, or None for an index that searches exactly.
+    """
+
+    table: str
+    column: str
+    metric: str = "cosine"
+    dimensions: int = 0
+    trained_rows: int = 0
+    probes: int = 0
+    oversampling: int = 0
+    recall: float = 1.0
+    model: bytes | None = None
+
+    def untrained(self) -> IndexRequest:
+        """Return the same request without its model."""
+        return IndexRequest(self.table, self.column, self.metric, self.dimensions)
+
+
+class VectorIndex(msgspec.Struct, frozen=True):
+    """A vector index, returned by `Database.create_vector_index` and `Database.vector_indexes`.
+
+    Attributes:
+        table: The table's name.
+        column: The name of the column that holds the vectors.
+        metric: `"cosine"` or `"l2"`.
+        dimensions: The number of elements in each vector.
+        trained_rows: The number of vectors that the table had when the index was trained. It is 0 for an untrained
+            index, whose searches are exact.
+        recall: The share of the ten nearest rows that a search found in a test on the training sample.
+        building: Whether the primary is still building the index. Searches use the previous index meanwhile, or are
+            exact.
+        problem: Why the index's model could not be used, or `""`. The index is then untrained.
+    """
+
+    table: str
+    column: str
+    metric: str
+    dimensions: int
+    trained_rows: int
+    recall: float
+    building: bool = False
+    problem: str = ""
+
+
+def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
+    """Return whether a table has outgrown its index, or exact search."""
+    is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.VECTOR_TRAINED_DIMENSIONS
+    return is_large and rows >= _RETRAINING_GROWTH * trained_rows
+
+
+def is_internal(name: str) -> bool:
+    """Return whether a table, index or trigger of this name belongs to a vector index."""
+    return name[: len(PREFIX)].lower() == PREFIX
+
+
+def squared_norm_sql(value: str, dimensions: int) -> str:
+    """Return SQL for the squared length of a vector. It is NULL for another type or size, and for NaN."""
+    size = ELEMENT_BYTES * dimensions
+    return (
+        f"CASE WHEN typeof({value}) = 'blob' AND length({value}) = {size} "
+        f"THEN vec1_l2_distance({value}, zeroblob({size})) END"
+    )
+
+
+def is_vector_sql(value: str, dimensions: int) -> str:
+    """Return an SQL condition that is true for a vector that an index accepts, and otherwise false."""
+    return f"ifnull({squared_norm_sql(value, dimensions)} <= {MAX_SQUARED_NORM}, 0)"
+
+
+def describe_mismatch(kind: str, size: int, dimensions: int) -> str:
+    """Say why a value is not such a vector. `kind` and `size` are the results of SQL's `typeof` and `length`."""
+    if kind != "blob":
+        return f"has the type {kind}, but must be a blob of {dimensions} float32 values"
+    if size == ELEMENT_BYTES * dimensions:
+        return "contains NaN, infinity or a value that is too large"
+    if size % ELEMENT_BYTES:
+        return f"has {size} bytes, but must have {dimensions} float32 values"
+    wrong = f"has {size // ELEMENT_BYTES} float32 values, but must have {dimensions}"
+    if size == 2 * ELEMENT_BYTES * dimensions:
+        return f'{wrong}. If it is a float64 array, convert it with `astype("float32")`'
+    return wrong
