@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from raylite.policies.query import Mode
@@ -11,6 +11,7 @@ from raylite.router.client.results import Result
 from raylite.router.client.statements import AsyncStatement, batch_of
 from raylite.router.client.sync.base import Blocking
 from raylite.router.client.sync.statement import Statement
+from raylite.router.client.vector_search import explaining, search_statement
 
 
 class Queries(Blocking):
@@ -56,6 +57,61 @@ class Queries(Blocking):
         """
         statement = Statement(AsyncStatement(self._asker, checked(Mode.RUN, sql)), self._seconds)
         return statement.run_many(rows, timeout=timeout)
+
+    def vector_search(
+        self,
+        table: str,
+        column: str,
+        vector: object,
+        k: int = 10,
+        *,
+        where: str | None = None,
+        params: Parameters = (),
+        columns: Sequence[str] | None = None,
+        metric: str | None = None,
+        effort: float = 1.0,
+        exact: bool = False,
+        timeout: float | None = None,
+    ) -> Result:
+        """Return the `k` rows whose vectors are nearest to a vector, the nearest first.
+
+        The search is approximate if the column has a trained index, and otherwise compares every row. The distances are
+        always exact. See `Database.create_vector_index`.
+
+        Args:
+            table: The table's name.
+            column: The column that holds the vectors, as blobs of float32 values. Rows with NULL are skipped.
+            vector: The query, as a list of numbers, a one-dimensional array, or bytes of float32 values.
+            k: The number of rows to return. The result is shorter only if fewer rows match.
+            where: An SQL condition on the table's columns. The result has the nearest of the rows that match.
+            params: The values for the parameters in `where`.
+            columns: The names of the columns to return. The default is all columns.
+            metric: `"cosine"` or `"l2"`. The default is the index's metric, or `"cosine"` without an index. A search
+                with another metric than the index's is exact.
+            effort: Scales the part of the index that is searched. A larger value is slower, and misses fewer rows.
+            exact: Whether to compare every row although the column has an index.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            The rows, with an additional last column `distance`.
+
+        Raises:
+            ParameterError: The query has the wrong type or size or contains NaN, or another argument is invalid.
+            Error: The statement failed. See `Statement.all`.
+
+        Example:
+            ```python
+            import numpy as np
+
+            db.execute("CREATE TABLE notes (topic TEXT, embedding BLOB)")
+            rows = [("east", np.array([1, 0], "float32")), ("north", np.array([0, 1], "float32"))]
+            db.executemany("INSERT INTO notes VALUES (?, ?)", rows)
+            assert db.vector_search("notes", "embedding", [0.1, 0.9], k=1)[0]["topic"] == "north"
+            ```
+        """
+        text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
+        with explaining(table, column, vector):
+            return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
 
     def _batch(self, statements: Iterable[Statement | str], timeout: float | None) -> list[Result]:
         inner = [one.inner if isinstance(one, Statement) else one for one in listed(statements)]
