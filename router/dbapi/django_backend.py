@@ -15,12 +15,14 @@ from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.features import DatabaseFeatures
+from django.db.backends.sqlite3.introspection import DatabaseIntrospection
 from django.db.backends.sqlite3.operations import DatabaseOperations
 
 from raylite import dbapi
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.vectors import is_internal
 from raylite.router.client import api
 from raylite.router.dbapi.errors import is_gone
 
@@ -91,6 +93,15 @@ class Operations(DatabaseOperations):
         return tuple([here.execute("SELECT quote(?)", (one,)).fetchone()[0] for one in params])
 
 
+class Introspection(DatabaseIntrospection):
+    """Describes the application's tables."""
+
+    def get_table_list(self, cursor: Any) -> list[Any]:
+        """Leave out the tables of vector indexes and of the change feed."""
+        found = super().get_table_list(cursor)
+        return [one for one in found if not (is_internal(one.name) or one.name.startswith("sqlite_"))]
+
+
 class Creation(BaseDatabaseCreation):
     """Databases for tests, beside the real ones."""
 
@@ -152,6 +163,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     client_class = Client  # type: ignore[assignment]  # SQLite's own would open a file of that name
     creation_class = Creation  # type: ignore[assignment]  # SQLite's own is about files
     features_class = Features
+    introspection_class = Introspection
     ops_class = Operations
 
     def get_connection_params(self) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from raylite import dbapi
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.vectors import is_internal
 from raylite.router.client.cursors import Batch, LaterBatches
 from raylite.router.client.sync import Transaction
 from raylite.router.dbapi.errors import is_gone
@@ -155,6 +156,16 @@ class RayliteDialect(SQLiteDialect):
     ) -> list[str]:
         """None, likewise."""
         return []
+
+    def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:  # type: ignore[override]
+        """Leave out the tables of vector indexes, which a generated migration would otherwise drop."""
+        return [one for one in super().get_table_names(*arguments, **options) if not is_internal(one)]
+
+    def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:  # type: ignore[override]
+        """Leave out the SQLite index that belongs to a vector index."""
+        return [
+            one for one in super().get_indexes(*arguments, **options) if not is_internal(one["name"] or "")
+        ]
 
     def _get_table_pragma(
         self, connection: Any, pragma: Any, table_name: Any, schema: Any = None

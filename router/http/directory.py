@@ -14,6 +14,7 @@ from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
 from raylite.policies.names import region_name
 from raylite.policies.patterns import containing
 from raylite.policies.tokens import Scope
+from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.client.moments import as_text
 from raylite.router.http.endpoints import DATABASE, DATABASES, Endpoints
 from raylite.router.http.envelope import Answered, answered
@@ -33,7 +34,8 @@ from raylite.router.http.ports import Management
 from raylite.router.http.reading import new_name, plain_name, uuid_of
 
 _TABLES: Final = (
-    "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~'"
+    "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
+    f"AND {NOT_INTERNAL}"
 )
 _MEASURED: Final = frozenset({"num_tables", "file_size"})
 

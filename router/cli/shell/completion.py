@@ -13,6 +13,7 @@ from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
 from raylite.policies.sql_tokens import Token, TokenKind, tokens
+from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
 from raylite.router.client.sync import Database
@@ -28,11 +29,14 @@ _FIRST_KEYWORDS: Final = (
     "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 )  # fmt: skip
 _NAMES: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
-_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') ORDER BY name"
+_TABLES: Final = (
+    f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {NOT_INTERNAL} ORDER BY name"
+)
 _COLUMNS: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
-_ALL_COLUMNS: Final = """
+_ALL_COLUMNS: Final = f"""
     SELECT DISTINCT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
-    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND c.hidden != 1 ORDER BY 1
+    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND t.{NOT_INTERNAL} AND c.hidden != 1
+    ORDER BY 1
 """
 
 

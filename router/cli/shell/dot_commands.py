@@ -21,6 +21,7 @@ from rich.cells import cell_len
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.sql_tokens import statement_end
+from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.progress import moving
 from raylite.router.cli.rendering import MODES
@@ -42,7 +43,7 @@ _ON: Final = ("on", "yes", "true", "1")
 _OFF: Final = ("off", "no", "false", "0")
 _SWITCH: Final = ("on", "off")
 _SQLITE_MODES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
-_IS_USERS: Final = "name NOT LIKE 'sqlite~_%' ESCAPE '~'"
+_IS_USERS: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_INTERNAL}"
 
 
 class Operand(enum.Enum):
@@ -153,7 +154,7 @@ def _indexes(shell: Interpreter, pattern: str = "%") -> None:
 
     PATTERN is a LIKE pattern for the names of their tables.
     """
-    sql = "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name LIKE ? ORDER BY name"
+    sql = f"SELECT name FROM sqlite_schema WHERE type = 'index' AND {NOT_INTERNAL} AND tbl_name LIKE ? ORDER BY name"
     _list_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
 
 

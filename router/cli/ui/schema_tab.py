@@ -11,14 +11,15 @@ from typing import Final
 
 from nicegui import ui
 
+from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
 from raylite.router.cli.ui.parts import action, table_select, toolbar, tried
 from raylite.router.cli.ui.table_sql import Column, Source, Sql, describe, fetch, list_tables
 from raylite.router.client.sync import Database
 
-_DEFINITIONS: Final = """SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
-ORDER BY type = 'trigger', type = 'index', name"""
+_DEFINITIONS: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
+AND {NOT_INTERNAL} ORDER BY type = 'trigger', type = 'index', name"""
 _REFERENCES: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
 _COLUMNS: Final = ("column", "type", "constraints", "default", "references")
 _EXPORTS: Final = {

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from raylite.policies.errors import StatementError
 from raylite.policies.query import Value
+from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.ui.values import SHOWN_LENGTH, parse
 from raylite.router.client.sync import Database, Past
 from raylite.router.transfer.dump import quoted
@@ -34,8 +35,9 @@ _SEARCHES: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _HIDDEN: Final = 1
 """The `hidden` value of a virtual table's hidden column. Generated columns have higher values."""
-_TABLES: Final = """SELECT name, type FROM pragma_table_list
-WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' ORDER BY name COLLATE NOCASE"""
+_TABLES: Final = f"""SELECT name, type FROM pragma_table_list
+WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}
+ORDER BY name COLLATE NOCASE"""
 _COLUMNS: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
 FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
 
