@@ -114,6 +114,8 @@ def _convert(name: str, column: Any) -> Values:  # noqa: PLR0912 - one branch fo
     if isinstance(kind, pa.BaseExtensionType):
         if kind.extension_name == "arrow.uuid":
             return Values(Kinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()])
+        if len(getattr(kind, "shape", ())) == 1 and _is_vector(kind.storage_type):
+            return _convert(name, column.cast(kind.storage_type))
         if pa.types.is_nested(kind.storage_type):  # a tensor, for example
             return _as_json(name, column.to_pylist())
         if kind.extension_name.startswith("arrow."):
@@ -137,9 +139,21 @@ def _convert(name: str, column: Any) -> Values:  # noqa: PLR0912 - one branch fo
         return _convert(name, compute.divide(ticks, _PER_SECOND[kind.unit]))
     elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
         return _convert(name, _from_time(column))
+    elif _is_vector(kind):
+        return Values(Kinds.BLOB, [_packed(one.values) for one in column])
     elif pa.types.is_nested(kind):
         return _as_json(name, column.to_pylist(maps_as_pydicts="strict"))
     raise _unconvertible(name, f"SQLite has no equivalent of {kind}")
+
+
+def _is_vector(kind: Any) -> bool:
+    is_list = pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind)
+    return is_list and kind.value_type == pa.float32()
+
+
+def _packed(elements: Any) -> bytes | None:
+    """Return the blob that `bind` makes of the same float32 array. A missing element becomes NaN."""
+    return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
 def integers(column: Any) -> Values:
