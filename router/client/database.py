@@ -22,7 +22,8 @@ from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
 from raylite.policies.transfer import Imported, Kind
-from raylite.router.client import loading
+from raylite.policies.vectors import VectorIndex
+from raylite.router.client import loading, vector_indexes
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.calls.api import AsyncCalls
 from raylite.router.client.feed import AsyncFeed
@@ -231,6 +232,27 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
         options = ReadOptions(kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines)
         return await loading.load(self, table, source, options, progress, timeout)
+
+    async def create_vector_index(
+        self,
+        table: str,
+        column: str,
+        *,
+        dimensions: int | None = None,
+        metric: str | None = None,
+        rebuild: bool = False,
+        timeout: float | None = None,
+    ) -> VectorIndex:
+        """Create or update the vector index of a column. See `Database.create_vector_index`."""
+        return await vector_indexes.create_index(self, table, column, dimensions, metric, rebuild, timeout)
+
+    async def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
+        """Drop the vector index of a column. See `Database.drop_vector_index`."""
+        return await vector_indexes.drop_index(self, table, column, timeout)
+
+    async def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
+        """Return the database's vector indexes. See `Database.vector_indexes`."""
+        return await vector_indexes.list_indexes(self, timeout)
 
     async def _newest(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from raylite.policies.draining import DrainStatus
     from raylite.policies.node_report import HeldNode, NodeReport
     from raylite.policies.status import Restored, TimeSpan, Verified
+    from raylite.policies.vectors import VectorIndex
     from raylite.router.client.api import (
         connect,
         connect_async,
@@ -87,6 +88,7 @@ _LAZY: Final = {
     "policies.draining": ("DrainStatus",),
     "policies.node_report": ("HeldNode", "NodeReport"),
     "policies.status": ("Restored", "TimeSpan", "Verified"),
+    "policies.vectors": ("VectorIndex",),
     "router.client.api": (
         "connect",
         "connect_async",
@@ -193,6 +195,7 @@ __all__ = [
     "Unavailable",
     "Unreachable",
     "UnsupportedVersion",
+    "VectorIndex",
     "Verified",
     "connect",
     "connect_async",

@@ -15,6 +15,7 @@ from raylite.policies.errors import TransactionLost
 from raylite.policies.query import Mode
 from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.policies.status import Restored, TimeSpan, Verified
+from raylite.policies.vectors import VectorIndex
 from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.client.moments import Moment
@@ -439,6 +440,63 @@ class Database(Feed, Calls):
 
         The method exists for `contextlib.closing` and for code that was written for other database libraries.
         """
+
+    def create_vector_index(
+        self,
+        table: str,
+        column: str,
+        *,
+        dimensions: int | None = None,
+        metric: str | None = None,
+        rebuild: bool = False,
+        timeout: float | None = None,
+    ) -> VectorIndex:
+        """Create the vector index of a column, and wait until it is built. Later writes keep it current.
+
+        With 10,000 vectors or more, this process trains the index on a sample, which takes several seconds. With fewer,
+        the index only checks new vectors, and searches are exact. Reads and writes continue during the build.
+
+        If the index exists, it is trained again only if the table has reached 10,000 vectors, or has four times as many
+        as at the last training. So call this method again as the table grows, for example at each start.
+
+        Args:
+            table: The table's name.
+            column: The column that holds the vectors, as blobs of float32 values, or NULL.
+            dimensions: The number of elements in each vector. It is needed only if the column has no vectors yet.
+            metric: `"cosine"` or `"l2"`. The default is the existing index's metric, or else `"cosine"`.
+            rebuild: Whether to train and build the index again in any case.
+            timeout: The time limit for the call, in seconds. The default is the `max_query_seconds` setting.
+
+        Raises:
+            ParameterError: The column does not exist, or has a value that is not such a vector.
+            LimitExceeded: The vectors have more than 4,096 dimensions.
+            Interrupted: The timeout expired before the build began.
+            OutcomeUnknown: The timeout expired during the build, which continues. See `vector_indexes`.
+
+        Example:
+            ```python
+            db.execute("CREATE TABLE memories (id INTEGER PRIMARY KEY, text TEXT, embedding BLOB)")
+            index = db.create_vector_index("memories", "embedding", dimensions=384)
+            assert db.vector_indexes() == [index]
+            assert db.drop_vector_index("memories", "embedding")
+            ```
+        """
+        work = self._inner.create_vector_index(
+            table, column, dimensions=dimensions, metric=metric, rebuild=rebuild, timeout=timeout
+        )
+        return background.run(work, self._maintenance_seconds)
+
+    def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
+        """Drop the vector index of a column, and return whether it had one. The vectors stay in the table.
+
+        See `Database.create_vector_index` for the arguments.
+        """
+        work = self._inner.drop_vector_index(table, column, timeout=timeout)
+        return background.run(work, self._maintenance_seconds)
+
+    def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
+        """Return the database's vector indexes, ordered by table and column."""
+        return run_read_only(self._inner.vector_indexes(timeout=timeout), self._maintenance_seconds)
 
     def load(
         self,
