@@ -7,6 +7,7 @@ ordinary read, for all polls that wait for it.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -70,6 +71,10 @@ class Watchers:
         self._groups: dict[bytes, _Group] = {}
         self._sleeping: dict[_Group, None] = {}
         self._count = 0
+        # Each poll resets the idle timer, so polls must be shorter than the time after which the database hibernates.
+        self._poll_seconds = min(
+            limits.WATCH_POLL_SECONDS, service.settings.hibernate_seconds / 2 or math.inf
+        )
         # Read-only tokens have their own lane, so that their slow queries cannot delay other clients.
         self._lanes = {False: asyncio.Semaphore(limits.WATCH_CONNECTIONS), True: asyncio.Semaphore(1)}
 
@@ -95,7 +100,7 @@ class Watchers:
             group = self._groups[key] = _Group(shared)
             self._service.hold(self._serve(key, group))
         waiter = _Waiter(watch.after, query.bookmark, watch.digest, Later(loop=self._loop))
-        seconds = max(0.0, min(limits.WATCH_POLL_SECONDS, watch.wait_seconds, query.seconds))
+        seconds = max(0.0, min(self._poll_seconds, watch.wait_seconds, query.seconds))
         group.waiters[waiter] = self._loop.call_later(seconds, self._expire, group, waiter)
         self._count += 1
         self._budget.waiters += 1

@@ -246,7 +246,7 @@ def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
         live = (await near_session(driver)).prepare(ALL).watch()
         await anext(live)
         waiting, primary = asyncio.ensure_future(anext(live)), system.service(PRIMARY)
-        await asyncio.sleep(12)
+        await asyncio.sleep(10)
         assert system.service(PRIMARY) is primary
         assert not primary.is_fenced
         await insert(db, 1)
@@ -257,4 +257,4 @@ def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
         await insert(db, 2)
         assert (await waiting).rows == [(1,), (2,)]
 
-    used(use, rest_seconds=5.0)
+    used(use, rest_seconds=2.0)

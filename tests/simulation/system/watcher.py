@@ -26,13 +26,12 @@ class Watcher:
         calm: No fault may make the live query fail.
     """
 
-    def __init__(self, system: System, ledger: Ledger, *, calm: bool = False, share: float = SHARE) -> None:
+    def __init__(self, system: System, ledger: Ledger, *, calm: bool = False) -> None:
         self._system, self._ledger, self._calm = system, ledger, calm
         self._chance = Random(f"watcher {system.seed}")
         self.rows: list[int] | None = None
-        self.results = 0
         self._task: asyncio.Task[None] | None = None
-        if self._chance.random() < share:
+        if self._chance.random() < SHARE:
             self._driver = system.driver("watcher", self._chance.choice(REGIONS))
             self._task = self._driver.start(self._watch())
 
@@ -66,6 +65,8 @@ class Watcher:
         # A session's first result must come from a state that has the table.
         queries = database if chance.random() < 0.3 else database.with_session("first-primary")
         live, longest_pause = queries.prepare(SQL).watch(), chance.choice((0.0, 0.0, 1.0, 8.0))
+        if self._system.settings.hibernate_seconds:  # the database can hibernate only during a pause
+            longest_pause = 8.0
         while True:
             try:
                 result = await anext(live)
@@ -82,5 +83,4 @@ class Watcher:
                     f"a live query of {ledger.name} went back from {bookmark} to {result.bookmark}"
                 )
             self.rows, bookmark = rows, result.bookmark
-            self.results += 1
             await asyncio.sleep(chance.uniform(0, longest_pause))
