@@ -6,13 +6,12 @@ import contextlib
 import os
 import select
 from collections.abc import Mapping, Sequence
-from typing import IO, Final
+from typing import IO, Final, cast
 
 import msgspec
 
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.feed import folded
-from raylite.policies.query import Value
 from raylite.router.cli import output
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.progress import console
@@ -20,6 +19,7 @@ from raylite.router.cli.rendering import display, json_value
 from raylite.router.client.feed import Change
 from raylite.router.client.feed_filter import NOW, TableFilter
 from raylite.router.client.moments import as_text
+from raylite.router.client.results import Row
 from raylite.router.client.sync import Database
 
 _PIPE_CHECK_SECONDS: Final = 1.0
@@ -67,7 +67,7 @@ def _json_line(change: Change) -> str:
     return _json(msgspec.structs.asdict(change))
 
 
-def _json(value: Value | Mapping[str, object] | Sequence[object] | object) -> str:
+def _json(value: object) -> str:
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{json_value(key)}: {_json(one)}" for key, one in value.items()) + "}"
     if isinstance(value, list | tuple):
@@ -79,12 +79,14 @@ def _json(value: Value | Mapping[str, object] | Sequence[object] | object) -> st
 
 
 def _text_line(change: Change) -> str:
-    old, new = change.old or {}, change.new or {}
     if change.op == "gap":
         details = "changes are missing, because the table was not recorded for a while"
     elif change.op == "schema":
-        details = escape(change.sql or str((new or old).get("sql", "")))
+        details = escape(change.sql or str((change.new or change.old or {}).get("sql", "")))
     else:
+        old, new = cast(
+            "tuple[Row, Row]", (change.old or {}, change.new or {})
+        )  # only a schema change has lists
         details = ", ".join(
             f"{escape(name)}={display(old[name])} -> {display(value)}"
             if old.get(name, value) != value

@@ -74,6 +74,8 @@ class Gate:
             await refusal(scope, receive, send)
             return
 
+        has_begun, place = False, ExitStack()
+
         async def sent(message: Message) -> None:
             """Counts it while its caller takes it."""
             if message["type"] == "http.response.start" and _is_event_stream(message):
@@ -101,7 +103,6 @@ class Gate:
                 await send(message)
             has_begun = True
 
-        has_begun, place = False, ExitStack()
         self._count(caller, 1)
         place.callback(self._count, caller, -1)
         try:
