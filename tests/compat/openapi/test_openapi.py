@@ -28,6 +28,7 @@ TEXTS = (
     "CREATE TABLE IF NOT EXISTS t (a INTEGER PRIMARY KEY, b)", "INSERT INTO t (b) VALUES (1) RETURNING *",
     "SELECT * FROM t; DELETE FROM t", "PRAGMA table_info(t)", "SELECT nope", "-- nothing",
 )  # fmt: skip
+NOT_WATCHABLE = ("SELECT nope", "SELECT 1; SELECT 2", "CREATE TABLE watched (a)", "-- nothing")
 FILE = b"CREATE TABLE IF NOT EXISTS u (a); INSERT INTO u VALUES (1), (2);"
 
 schemathesis: Any = importlib.import_module("schemathesis")
@@ -97,6 +98,9 @@ def test_answers_are_what_the_document_says(address: str, name: str, database: s
             case.path_parameters["database"] = "shop"
             if name in {"query", "raw"}:
                 case.body = {"sql": data.draw(st.sampled_from(TEXTS))}
+        if name.startswith("watch"):  # a valid statement would open a stream that never ends
+            given_values = case.query if name == "watch" else case.body
+            given_values["sql"] = data.draw(st.sampled_from(NOT_WATCHABLE))
         response = case.call(base_url=address)
         assert response.status_code not in NEVER, response.text
         case.validate_response(response, checks=CONFORM)
