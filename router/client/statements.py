@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import overload
 
 from raylite.policies.errors import ParameterError
@@ -27,6 +27,7 @@ from raylite.router.client.parameters import (
     with_rows,
 )
 from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
+from raylite.router.client.vector_search import explaining, search_statement
 from raylite.router.query.write import WritePermit
 
 
@@ -135,6 +136,26 @@ class AsyncQueries:
     ) -> Result:
         """Run one statement once for each row of values, atomically. See `Database.executemany`."""
         return await AsyncStatement(self._asker, checked(Mode.RUN, sql)).run_many(rows, timeout=timeout)
+
+    async def vector_search(
+        self,
+        table: str,
+        column: str,
+        vector: object,
+        k: int = 10,
+        *,
+        where: str | None = None,
+        params: Parameters = (),
+        columns: Sequence[str] | None = None,
+        metric: str | None = None,
+        effort: float = 1.0,
+        exact: bool = False,
+        timeout: float | None = None,
+    ) -> Result:
+        """Return the `k` rows whose vectors are nearest to a vector. See `Database.vector_search`."""
+        text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
+        with explaining(table, column, vector):
+            return await AsyncStatement(self._asker, text).all(timeout=timeout)
 
 
 class AsyncPast(AsyncQueries):
