@@ -43,7 +43,9 @@ _APPEND: Final = private(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
 _NEXT_ANCHOR: Final = private(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < (
         SELECT min(position) FROM {CHANGES_TABLE}
-        WHERE body IS NOT NULL AND (txn = ?1 OR position > ?2 OR (position > ?3 AND time_us > ?4))
+        WHERE body IS NOT NULL AND (
+            txn = ?1 OR position > ?2 OR (position - length(body) - {ROW_OVERHEAD_BYTES} >= ?3 AND time_us > ?4)
+        )
     ) ORDER BY position DESC LIMIT 1
 """)
 _SLACK_SHARE: Final = 16
@@ -124,7 +126,7 @@ class FeedStore:
                 self._trim(transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us)
 
     def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
-        """Trim the oldest rows, up to the position `furthest`, while they are before `excess` or have expired."""
+        """Trim the oldest rows, up to the position `furthest`, while they start before `excess` or have expired."""
         for (anchor,) in self._internal.bound(_NEXT_ANCHOR, transaction, furthest, excess, expired_us):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
