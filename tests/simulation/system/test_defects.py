@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from tests.simulation.system import (
     test_cold_storage,
+    test_feed,
     test_followers,
     test_hibernation,
     test_reads,
@@ -45,6 +46,7 @@ from raylite.actors.primary.writer import Writer
 from raylite.actors.registry.audit import FollowerAudit
 from raylite.actors.registry.followers import Enlistment, base_of
 from raylite.actors.replica import copy as replica_copy
+from raylite.actors.sqlite.feed_recorder import Recorder
 from raylite.actors.sqlite.read_pool import ReadPool
 from raylite.policies import hints, limits
 from raylite.policies.errors import Overloaded, Unreachable
@@ -239,6 +241,10 @@ def _counts_on_the_loop(patch: Patch) -> None:
     patch.setattr(hints, "_COUNT", re.compile(r"(?!)"))
 
 
+def _records_rolled_back_changes(patch: Patch) -> None:
+    patch.setattr(Recorder, "discard", _nothing)
+
+
 def _nothing(*_: Any) -> Any:
     return ()
 
@@ -346,6 +352,11 @@ DEFECTS: list[Defect] = [
         "a table is counted on the event loop",
         _counts_on_the_loop,
         test_reads.test_only_fast_reads_without_count_run_on_the_event_loop,
+    ),
+    Defect(
+        "the change feed has the changes of a statement that was rolled back",
+        _records_rolled_back_changes,
+        test_feed.test_consumer_rebuilds_the_tables_over_a_failover,
     ),
 ]
 

@@ -1,0 +1,49 @@
+"""The change feed across a failover and on a lagging replica, in the simulator."""
+
+import asyncio
+
+import pytest
+from tests.simulation.system.consumer import Consumer
+from tests.simulation.system.helpers import insert, played, rows, until, used
+from tests.simulation.system.test_watch import PRIMARY, REPLICA, near_session
+from tests.simulation.system.workload import Ledger, prepared
+
+from raylite.actors.replica.following import Following
+from raylite.policies.errors import DatabaseNotFound
+from raylite.policies.system import REGISTRY
+
+
+def test_consumer_rebuilds_the_tables_over_a_failover():
+    async def scenario(system):
+        consumer = Consumer(system, Ledger("shop"))
+        await until(lambda: consumer.checked > 5)
+        system.kill(PRIMARY)
+        await consumer.written()
+        await consumer.finish()
+        assert consumer.checked > 15
+
+    played(scenario)
+
+
+def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await database.enable_changes("t")
+        changes = (await near_session(driver)).changes()
+        change, _ = await asyncio.gather(anext(changes), insert(database, 1))
+        assert (change.new["n"], changes.served_by) == (1, REPLICA)
+
+        Following._carry_out = lambda self, effects: None  # from now on the replica applies nothing
+        await insert(database, 2)
+        cursor = (await database.change_feed()).cursor
+        await insert(database, 3)
+        lagging = (await driver.connect("shop", "apac")).with_session()
+        assert await rows(lagging) == [1]
+        assert [one.new["n"] async for one in lagging.changes(cursor, follow=False)] == [3]
+
+        waiting = asyncio.create_task(anext(database.changes((await database.change_feed()).cursor)))
+        await driver.around.call(REGISTRY, "delete", "shop", seconds=60.0)
+        with pytest.raises(DatabaseNotFound):
+            await waiting
+
+    used(use)
