@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 from tests.simulation.system.consumer import Consumer
+from tests.simulation.system.callers import Callers
 from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.watcher import Watcher
@@ -94,6 +95,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
     ledgers = [Ledger("shop")] + [Ledger("stock")] * ("two databases" in steps)
     tenants = [Ledger(f"tenant-{number}") for number in range(8)] if "full hosts" in steps else []
     numbers = count(1)
+    callers = Callers(system, "shop", calm=calm)
     watcher = Watcher(system, ledgers[0], calm=calm)
     consumer = Consumer(system, ledgers[0], rests=rests)
 
@@ -143,12 +145,16 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
             visitor = Random(f"tenants {system.seed}")
             use("visitor", "weur", lambda driver: visit_tenants(driver, tenants, visitor, 16))
         group.create_task(consumer.written())
+        if callers.is_on:
+            steps.append("calls")
+            group.create_task(callers.run())
         group.create_task(faults.run(kinds, FAULTS))
 
     faults.end()
     await _until_well(system, ledgers)
     await consumer.finish()
     await watcher.finish()
+    await callers.check()
     await _check_tenants(system, tenants)
     if worn:
         await _wear_out(system)
