@@ -3,11 +3,24 @@
 Any thread may call it. Ctrl-C ends the wait, but a write that was already sent may still take effect.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from raylite.router.client.background import background
-from raylite.router.client.sync.database import Database
 from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.session import Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
+
+if TYPE_CHECKING:
+    from raylite.router.client.sync.database import Database
+else:
+
+    def __getattr__(name: str) -> object:
+        # `Database` imports NumPy. A process that runs functions needs only `Transaction`, and must start quickly.
+        if name != "Database":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f"{__name__}.database").Database
+
 
 __all__ = ["Database", "Past", "Session", "Statement", "Transaction", "background"]
