@@ -16,6 +16,7 @@ import apsw
 
 from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
+from raylite.actors.sqlite.vector_guard import USE_VECTOR_API
 from raylite.policies import feed
 from raylite.policies.errors import NotAllowed
 
@@ -212,6 +213,8 @@ class Authorizer:
         if action == apsw.SQLITE_FUNCTION:
             name = (second or "").lower()
             return NotAllowed(f"the function {name}", _NO_FILES) if name in _FUNCTIONS else None
+        if action == apsw.SQLITE_CREATE_VTABLE and (second or "").lower() == "vec1":
+            return NotAllowed("creating a vec1 table", USE_VECTOR_API)
         if first.lower() == _OPTIMIZE:
             return NotAllowed(f"querying the table {_OPTIMIZE}", "Run `PRAGMA optimize` instead.")
         if action == apsw.SQLITE_PRAGMA:

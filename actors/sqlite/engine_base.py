@@ -30,6 +30,7 @@ from raylite.actors.sqlite.memory import HostMemory, Meter
 from raylite.actors.sqlite.point_statements import PointStatements
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.vector_functions import VectorFunctions
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
@@ -74,9 +75,11 @@ class EngineBase:
                 add_functions(self._connection)
             self._internal = InternalSql(self._connection, self._authorizer)
             self._points = PointStatements(self._internal)
+            self.vectors = VectorFunctions(self._connection, self._authorizer)
             self._trace = Tracer(
                 self._connection,
                 self._authorizer,
+                self.vectors,
                 self._commits,
                 config,
                 reader,

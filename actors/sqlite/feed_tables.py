@@ -12,6 +12,7 @@ from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
 from raylite.policies.feed import Alteration, GapEntry, SchemaEntry, Settings, Table, folded
+from raylite.policies.vectors import is_internal
 
 _VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
@@ -101,7 +102,7 @@ class FeedTables:
         return followed, entries
 
     def _required(self, name: str) -> Table:
-        if folded(name).startswith(_RESERVED):
+        if folded(name).startswith(_RESERVED) or is_internal(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
             )

@@ -12,6 +12,7 @@ from raylite.actors.sqlite.connection import overwrite
 from raylite.actors.sqlite.feed_store import remove_feed
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.load_state import Load
+from raylite.actors.sqlite.vector_files import check_definitions, reduce_indexes
 from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
@@ -73,6 +74,8 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     try:
         _judge(viewed(source))
         remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
+        reduce_indexes(viewed(source))
+        check_definitions(viewed(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
     except apsw.InterruptError:

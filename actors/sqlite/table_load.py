@@ -17,6 +17,7 @@ from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.feed_engine import FeedEngine
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
 from raylite.actors.sqlite.load_state import Load
+from raylite.actors.sqlite.vector_guard import check_table
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, Error, ParameterError, StatementError
@@ -68,6 +69,7 @@ class TableEngine(FeedEngine):
 
     def _load_rows(self, load: Load) -> None:
         target, chunks_end = _read_trailer(load.path)
+        check_table(target.table)
         chunks = _read_chunks(load.path, chunks_end)
         if target.staged is not None:
             if self._is_committed(target.staged):

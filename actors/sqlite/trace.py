@@ -33,6 +33,7 @@ from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.row_estimates import reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
+from raylite.actors.sqlite.vector_functions import VectorFunctions
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
@@ -86,6 +87,7 @@ class Tracer:
         self,
         connection: Connection,
         authorizer: Authorizer,
+        vectors: VectorFunctions,
         commits: Commits,
         config: Config,
         reader: bool,
@@ -94,7 +96,7 @@ class Tracer:
         statements: int = STATEMENTS_KEPT,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
-        self._reader, self._elsewhere = reader, elsewhere
+        self._reader, self._elsewhere, self._vectors = reader, elsewhere, vectors
         self.deadline = Deadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
         self._cache = StatementCache(statements)
@@ -223,6 +225,7 @@ class Tracer:
             self.result_limits.add_script_statement()
         authorizer = self._authorizer
         authorizer.refusal = None
+        self._vectors.inspect(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
         if self._loading and not (columns or self._keeps_results or is_vacuum(sql)):
             self._current = _COUNTED_ONLY

@@ -45,6 +45,7 @@ from raylite.router.transfer.moving import (
     on_thread,
     publish,
 )
+from raylite.router.transfer.sqlite_files import make_portable
 
 RETRY: Final = Backoff(0.1, 1.0)
 _TELL_BYTES: Final = 1 << 20
@@ -79,6 +80,7 @@ class Exporter:
                 await on_thread(partial(self._write, image, text, selection), self._stop)
             else:
                 await on_thread(partial(_remove_feed, image), self._stop)
+                await on_thread(partial(make_portable, image, self._stop), self._stop)
             ready = text if kind is Kind.SQL else image
             if compress:
                 await on_thread(partial(self._compress, ready, packed), self._stop)
