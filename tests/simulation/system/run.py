@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 import msgspec
-from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.callers import Callers
+from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.watcher import Watcher
