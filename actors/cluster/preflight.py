@@ -6,8 +6,9 @@ import warnings
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
-from ray.util import get_node_ip_address
+import ray as _ray
 
 from raylite.actors.cluster import nodes
 from raylite.actors.service import node_directory
@@ -16,11 +17,13 @@ from raylite.actors.stream import ports
 from raylite.policies.port_range import PORTS_TO_START, parse_port_range
 from raylite.policies.system import Node, Settings
 
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
 
 def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
     """Warn of data directories on network file systems. Raise `Unreachable` if a node lacks free ports."""
     if settings.virtual:  # every actor runs on this node
-        check_process(settings, get_node_ip_address())
+        check_process(settings, ray.util.get_node_ip_address())
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for node, (directory, kind) in sorted(nodes.on_nodes(storage, partial(_inspect_node, settings)).items()):
@@ -38,7 +41,7 @@ def check_process(settings: Settings, host: str) -> None:
 
 
 def _inspect_node(settings: Settings) -> tuple[str, str]:
-    return _inspect(settings, get_node_ip_address())
+    return _inspect(settings, ray.util.get_node_ip_address())
 
 
 def _inspect(settings: Settings, host: str) -> tuple[str, str]:

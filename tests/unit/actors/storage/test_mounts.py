@@ -65,7 +65,7 @@ def test_up_names_the_affected_nodes(monkeypatch, capsys):
         return found
 
     monkeypatch.setattr(nodes, "on_nodes", on_nodes)
-    monkeypatch.setattr(preflight, "get_node_ip_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(preflight.ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     settings = Settings("system", "/data", b"key", Regions(), False, ())
     with cluster._warnings_printed():
         preflight.check_nodes([Node(name, "local") for name in directories], settings)
