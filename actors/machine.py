@@ -15,6 +15,7 @@ import queue
 import random
 import resource
 import secrets
+import select
 import socket
 import sys
 import tempfile
@@ -105,6 +106,12 @@ class Machine:
     def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
         """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
         return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
+
+    def has_lost_reader(self, descriptor: int) -> bool:
+        """Return whether the other end of a pipe or socket is closed, without writing to it."""
+        poller = select.poll()
+        poller.register(descriptor, select.POLLOUT)  # macOS reports a hang-up only with a requested event
+        return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
 
     def memory_barrier(self) -> None:
         """Keep earlier loads of shared memory before later loads, and earlier stores before later stores."""

@@ -60,7 +60,8 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         source = path.read_text()
         if path.parent.name != "kernel" and SUSPECT.search(source) and (names := unportable(source)):
             found[str(path.relative_to(ROOT))] = names
-    assert found == {"actors/machine.py": {"raylite.actors.kernel"}}
+    assert "raylite.actors.kernel" in found.pop("actors/machine.py")
+    assert found == {}, "move these calls behind actors/machine.py"
 
 
 @pytest.mark.parametrize(

@@ -151,6 +151,14 @@ def test_pipe_is_ready_when_it_has_data_or_room():
         assert macos.wait_until_ready(reading, 0, writing=False)
 
 
+def test_closed_reader_is_noticed_without_a_write():
+    reading, writing = os.pipe()
+    with open(writing, "wb"):
+        assert not machine.here.has_lost_reader(writing)
+        os.close(reading)
+        assert machine.here.has_lost_reader(writing)
+
+
 def test_descriptor_is_recognized_where_it_is_no_link(monkeypatch, file):
     monkeypatch.setattr(os.path, "islink", lambda _: False)
     assert descriptor_of(Path(f"/dev/fd/{file}")) == file
