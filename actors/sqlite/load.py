@@ -17,7 +17,7 @@ from raylite.actors.sqlite.load_state import Load
 from raylite.actors.sqlite.sql_text import FileStatement, file_statements
 from raylite.actors.sqlite.sqlite_file import adopt
 from raylite.actors.sqlite.statement_run import mark_changed
-from raylite.actors.sqlite.table_load import TableEngine
+from raylite.actors.sqlite.vector_engine import VectorEngine
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
@@ -27,7 +27,7 @@ _MESSAGE_CHARACTERS: Final = 400
 _USER_OBJECTS: Final = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
 
 
-class LoadingEngine(TableEngine):
+class LoadingEngine(VectorEngine):
     """A writer that also applies whole files."""
 
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
@@ -156,6 +156,7 @@ class LoadingEngine(TableEngine):
         self._points.is_schema_checked = False
         self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
         self._commits.settle()
+        self.find_vector_indexes()
 
 
 def opened(path: Path) -> apsw.Connection:
