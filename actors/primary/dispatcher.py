@@ -21,6 +21,7 @@ from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.transactions import Transactions
+from raylite.actors.primary.vector_indexing import VectorIndexing
 from raylite.actors.primary.write_request import FileJob, WriteRequest
 from raylite.actors.primary.writer import Writer
 from raylite.actors.service import Service
@@ -83,6 +84,8 @@ class Dispatcher:
         self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
         self.transactions = Transactions(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
+        self._indexing = VectorIndexing(file, self.run, service.hold)
+        self._indexing.start_if_due()
 
     # Requests
 
@@ -240,6 +243,7 @@ class Dispatcher:
             lost = self.transactions.lost(request.query)
             ran = msgspec.structs.replace(ran, execution=Execution([], False, lost))
         self._finish(request, ran)
+        self._indexing.start_if_due()
 
     def fail(self, request: Request, error: Error) -> None:
         """Respond with an error, unless the request has its response already."""

@@ -184,6 +184,12 @@ class PrimaryFile:
         with self._metered():
             return self._ran(self.engine.load(load, seconds, refusal), before)
 
+    def index_vectors(self, seconds: float, refusal: Error | None) -> Ran:
+        """Run one step of the vector indexer."""
+        before = self._writer.tail
+        with self._metered():
+            return self._ran(self.engine.index_vectors(seconds, refusal), before)
+
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
         """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""
         before = self._writer.tail
