@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 from collections.abc import Mapping, Sequence
 from typing import IO, Final, cast
 
 import msgspec
 
+from raylite.actors import machine
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.feed import folded
 from raylite.router.cli import output
@@ -57,9 +57,7 @@ def print_changes(
 
 def _is_closed(file: IO[str]) -> bool:
     with contextlib.suppress(OSError):  # the file has no descriptor
-        poller = select.poll()
-        poller.register(file.fileno(), 0)
-        return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
+        return machine.here.has_lost_reader(file.fileno())
     return False
 
 
