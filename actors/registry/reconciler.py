@@ -25,7 +25,8 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
-from raylite.policies.host_placement import wakes_dedicated
+from raylite.policies.host_placement import effective_mode, wakes_dedicated
+from raylite.policies.hosting import PlacementMode
 from raylite.policies.replication import Replication, ReplicationMode
 from raylite.policies.system import database_of, primary_name, replica_name
 
@@ -165,15 +166,20 @@ class Reconciler:
         return entry
 
     @contextlib.asynccontextmanager
-    async def activation(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
-        """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block."""
+    async def activation(
+        self, entry: DatabaseEntry, *, briefly: bool = False
+    ) -> AsyncGenerator[DatabaseEntry]:
+        """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block.
+
+        A database that wakes only `briefly` takes no dedicated slot, because that would start several processes.
+        """
         await self._stop_unwanted(entry.name)  # after the commit, a later registry would take them for wanted
         entry = await self.enlist(entry)
         nodes, regions = await self._surveyor.nodes(cached=True), await self._surveyor.regions(cached=True)
         entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
-        if wakes_dedicated(
-            entry.placement, self._config, len(nodes), self._awake.load("") + self._awake.hosted
-        ):
+        awake = self._awake.load("") + self._awake.hosted
+        is_guest = briefly and effective_mode(entry.placement, self._config) is PlacementMode.AUTO
+        if not is_guest and wakes_dedicated(entry.placement, self._config, len(nodes), awake):
             with self._awake.reserved(actor, ""):
                 yield entry
         else:

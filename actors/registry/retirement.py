@@ -131,7 +131,7 @@ class Retirement:
 
     async def _wake_and_replace(self, seen: DatabaseEntry) -> None:
         was_awake = self._databases.active(seen.name) is not None
-        entry = await self._waking.wake(seen.name)
+        entry = await self._waking.wake(seen.name, briefly=True)
         await self._change_members(primary_name(entry.name), entry.host, entry.members)
         for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
             now = self._databases.awake.by_id(entry.database_id)

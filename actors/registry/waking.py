@@ -43,8 +43,8 @@ class Waking:
         self._starting = 0
         self._turn = asyncio.Condition()
 
-    async def wake(self, name: str) -> DatabaseEntry:
-        """See `Registry.wake`."""
+    async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
+        """See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
         if name not in self._outcomes:
             entry, run = self._databases.active(name), self._reconciler.primary_run(name)
             if entry and run and run.is_started:
@@ -52,7 +52,7 @@ class Waking:
             if len(self._outcomes) >= _WAITING_WAKES:
                 raise Overloaded(f"{_WAITING_WAKES:,} databases are waiting to wake.", _WAITING_WAKES)
             self._outcomes[name] = asyncio.get_running_loop().create_future()
-            self._hold(self._wake(name, self._outcomes[name]))
+            self._hold(self._wake(name, self._outcomes[name], briefly=briefly))
         outcome = await asyncio.shield(self._outcomes[name])
         if isinstance(outcome, Error):
             raise outcome
@@ -62,7 +62,7 @@ class Waking:
         """Return the number of dedicated databases that may start at a time."""
         return limits.WOKEN_AT_ONCE * max(1, len(await self._surveyor.nodes(cached=True)))
 
-    async def _wake(self, name: str, outcome: Outcome) -> None:
+    async def _wake(self, name: str, outcome: Outcome, *, briefly: bool) -> None:
         def finish(result: DatabaseEntry | Error) -> None:
             if not outcome.done():
                 del self._outcomes[name]
@@ -70,7 +70,7 @@ class Waking:
 
         try:
             async with contextlib.AsyncExitStack() as turn:
-                entry, is_woken = await self._start_primary(name, turn)
+                entry, is_woken = await self._start_primary(name, turn, briefly=briefly)
                 finish(entry)
                 if not is_woken:
                     return
@@ -85,7 +85,9 @@ class Waking:
         finally:
             finish(Unreachable("the registry", "it stopped before the database was awake"))
 
-    async def _start_primary(self, name: str, turn: contextlib.AsyncExitStack) -> tuple[DatabaseEntry, bool]:
+    async def _start_primary(
+        self, name: str, turn: contextlib.AsyncExitStack, *, briefly: bool
+    ) -> tuple[DatabaseEntry, bool]:
         """Return the active entry, and whether this call woke the database. A dedicated one takes a `turn`."""
         async with self._databases.locked(name):
             if entry := self._databases.active(
@@ -95,7 +97,7 @@ class Waking:
                 return entry, False
             async with self._room:
                 entry = await self._databases.get(name)
-            async with self._reconciler.activation(entry) as active:
+            async with self._reconciler.activation(entry, briefly=briefly) as active:
                 if not active.host:
                     await turn.enter_async_context(self._turn_to_start(primary_name(name), _WAIT_SECONDS))
                 async with self._room:

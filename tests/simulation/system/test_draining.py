@@ -92,7 +92,7 @@ async def writing(*databases):
 
 def test_drain_under_load_empties_the_node_and_no_write_fails():
     async def use(system, driver):
-        *busy, idle = await populated(system, driver, own="dedicated", guest="shared", idle="shared")
+        *busy, idle = await populated(system, driver, own="dedicated", guest="shared", idle="auto")
         with everything_on_the_node(system):
             await ask(driver, "replicate", "own", "enam")
             await ask(driver, "replicate", "guest", "enam")
@@ -108,6 +108,8 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
         ]
         async with writing(*busy):
             assert (await ask(driver, "drain", NODE)).databases == 4
+            await until(lambda: system.find("primary:idle"))
+            assert "primary:idle" in system.guests, "a brief wake starts no process"
             await drained(driver, seconds=25.0)
             assert on_node(system) == []
             overview = await ask(driver, "overview")
