@@ -31,7 +31,7 @@ class FeedEngine(Engine):
 
     def _set_up(self) -> None:
         super()._set_up()
-        self._feed = Recorder(self._path, self._connection, self._internal)
+        self._feed = Recorder(self._path, self._connection, self._internal, self._trace.deadline)
         self._trace.last_changes = self._feed.store.changes
 
     def _change_counts(self) -> tuple[int, int]:

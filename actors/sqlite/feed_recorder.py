@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Final, cast
 
@@ -11,6 +11,7 @@ import apsw
 
 from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.feed_buffer import ChangeBuffer
 from raylite.actors.sqlite.feed_store import FeedStore
 from raylite.actors.sqlite.feed_tables import FeedTables, Rename
@@ -36,8 +37,8 @@ class Recorder:
         store: The feed's tables.
     """
 
-    def __init__(self, path: str, connection: Connection, internal: InternalSql) -> None:
-        self._connection, self._internal = connection, internal
+    def __init__(self, path: str, connection: Connection, internal: InternalSql, deadline: Deadline) -> None:
+        self._connection, self._internal, self._deadline = connection, internal, deadline
         self.may_be_on = True
         self.store, self._schema = FeedStore(connection, internal), FeedTables(internal)
         self._buffer = ChangeBuffer(Path(path).parent)
@@ -68,7 +69,7 @@ class Recorder:
             raise self._failure
         if self._buffer:
             self._transaction = self._transaction or machine.here.token(TRANSACTION_BYTES)
-            self.store.append(self._transaction, self._buffer.parts(), self._settings)
+            self.store.append(self._transaction, self._timed_parts(), self._settings)
             self._buffer.clear()
 
     def discard(self) -> None:
@@ -98,6 +99,13 @@ class Recorder:
         parts = self._buffer.parts() if gaps else [(b"", False)]
         self.store.append(machine.here.token(TRANSACTION_BYTES), parts, settings, limits.DATABASE_BYTES)
         self._buffer.clear()
+
+    def _timed_parts(self) -> Iterator[tuple[bytes, bool]]:
+        """Yield the pending parts within the query's timeout. SQLite checks it only during long statements."""
+        for number, part in enumerate(self._buffer.parts()):
+            if number:
+                self._deadline.check(machine.boottime())
+            yield part
 
     @contextlib.contextmanager
     def _watching_schema(self, sql: str) -> Generator[None]:

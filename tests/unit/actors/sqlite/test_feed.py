@@ -12,6 +12,7 @@ from tests.feed_mirror import Mirror
 
 from raylite.actors import machine
 from raylite.actors.sqlite.execution import Apart
+from raylite.actors.sqlite.feed_buffer import ChangeBuffer
 from raylite.actors.sqlite.feed_recorder import Recorder
 from raylite.actors.sqlite.load import LoadingEngine
 from raylite.actors.sqlite.load_state import Load
@@ -21,6 +22,7 @@ from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     ChangeCursorError,
     ConstraintError,
+    Interrupted,
     LimitExceeded,
     NoQuorum,
     NotAllowed,
@@ -381,6 +383,19 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
         db.run(f"{count_to(5)} INSERT INTO t SELECT n, randomblob(200000) FROM c")
     db.run("INSERT INTO t VALUES (9, 9)")
     assert (db.run("SELECT id FROM t")[0].rows, db.summary()) == ([(9,)], "insert:9;")
+
+
+def test_cancellation_stops_a_long_flush(db, monkeypatch):
+    parts = ChangeBuffer.parts
+
+    def interrupted(buffer):
+        db.engine.interrupt()  # SQLite forgets this, because no statement is running
+        return parts(buffer)
+
+    monkeypatch.setattr(ChangeBuffer, "parts", interrupted)
+    with pytest.raises(Interrupted):
+        db.run(f"{count_to(3)} INSERT INTO t SELECT n, randomblob(200000) FROM c")
+    assert (db.run("SELECT id FROM t")[0].rows, db.summary()) == ([], "")
 
 
 def test_write_path_that_does_not_flush_cannot_commit(db, monkeypatch):
