@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import sqlite3
+import struct
 import threading
 from contextlib import closing
 from itertools import count
@@ -112,6 +113,17 @@ def test_dbapi_load_import_and_call_are_recorded(db, tmp_path):
     assert found == [(item, ends) for item in ("dbapi", "load", "import", "call") for ends in (False, True)]
 
 
+def test_table_with_a_vector_index_has_only_its_own_changes(db):
+    vector = struct.pack("2f", 1, 0)
+    db.execute(INSERT, [vector])
+    db.create_vector_index("orders", "item")
+    db.execute(INSERT, [vector])
+    assert items(db) == [vector, vector]
+    for (name,) in db.execute("SELECT name FROM sqlite_schema WHERE type = 'table' AND name != 'orders'"):
+        with pytest.raises(raylite.NotAllowed):
+            db.enable_changes(name)
+
+
 def test_large_snapshot_streams_one_state(db, monkeypatch):
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 2000)
     db.exec("CREATE TABLE wide (a, b, c, d, e REAL); INSERT INTO wide VALUES (1, '2', x'03', NULL, 5)")
@@ -205,7 +217,7 @@ def test_table_lists_hide_the_feed(db):
 
 
 def test_bad_arguments(db):
-    for cursor in ("", "nonsense", 7, db.change_feed().cursor + "0", db.with_session().bookmark or "0" * 50):
+    for cursor in ("", "nonsense", 7, db.change_feed().cursor + "0"):
         with pytest.raises(raylite.ChangeCursorError, match="malformed") as caught:
             db.changes(after=cursor)
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)

@@ -7,6 +7,7 @@ import contextlib
 from random import Random
 
 from tests.feed_mirror import Mirror
+from tests.simulation.system import callers
 from tests.simulation.system.system import REGIONS, Driver, System
 from tests.simulation.system.workload import SECOND, Ledger, Violation, prepared
 
@@ -19,8 +20,9 @@ FINAL_SECONDS = 90.0
 """The time within which the consumer must finish, once the database is healthy."""
 TRIMMED_SHARE = 0.15
 """The share of runs whose feed is so small that the consumer can fall behind it, and must take a new snapshot."""
-TABLES = ("t", "places", "items", "parts")
+TABLES = ("t", "places", "counter", "increments", "items", "parts")
 SCHEMA = (
+    *callers.SCHEMA,
     "CREATE TABLE IF NOT EXISTS items (id INTEGER PRIMARY KEY, code UNIQUE, qty INTEGER CHECK (qty >= 0))",
     "CREATE TABLE IF NOT EXISTS parts (item REFERENCES items ON DELETE CASCADE, n)",
 )
@@ -30,7 +32,7 @@ FAILS_HALFWAY = "UPDATE items SET qty = iif(id < (SELECT max(id) FROM items), qt
 
 
 class Consumer:
-    """Follows the feed of a ledger's tables, and of two tables that it changes itself in every way.
+    """Follows the feed of the other workloads' tables, and of two tables that it changes itself in every way.
 
     It moves between the primary and the replicas, and resumes from the cursor of any change.
 

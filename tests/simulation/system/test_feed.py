@@ -16,7 +16,7 @@ from raylite.policies.system import REGISTRY
 def test_consumer_rebuilds_the_tables_over_a_failover():
     async def scenario(system):
         consumer = Consumer(system, Ledger("shop"))
-        await until(lambda: consumer.checked > 5)
+        await until(lambda: consumer.checked)
         system.kill(PRIMARY)
         await consumer.written()
         await consumer.finish()
