@@ -196,6 +196,16 @@ def _loading(results: Results) -> str:
     return f"{sizes}\n\n{compared}"
 
 
+def _watch(results: Results) -> str:
+    run = results["bench-watch"]
+    columns = {
+        "write_ms": "Write acknowledged",
+        "delay_ms": "One listener has it",
+        "crowd_ms": f"{run['crowd']} listeners have it",
+    }
+    return _systems(run, columns, "PostgreSQL, NOTIFY")
+
+
 def _fork(results: Results) -> str:
     run = results["fork"]
     forked = median(run["fork_seconds"])
@@ -239,6 +249,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "failover": _failover,
     "footprint": _footprint,
     "tenants": _tenants,
+    "watch": _watch,
     "fork": _fork,
     "read-sql": _read_sql,
     "runs": _runs,
