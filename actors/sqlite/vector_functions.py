@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Final, cast
 
@@ -42,11 +42,13 @@ class VectorFunctions:
     Attributes:
         is_used: Whether the database has vector indexes. Only a writer sets it.
         is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
+        set_profiling: Switches the connection's profile callback on or off. The tracer provides it.
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
         self._connection, self._authorizer = connection, authorizer
         self.is_used = self.is_due = False
+        self.set_profiling: Callable[[bool], None] = lambda _: None
         self._changes = 0
         create = connection.create_scalar_function
         # The flags make SQLite call the function once for each statement, and keep it out of indexes.
@@ -69,12 +71,17 @@ class VectorFunctions:
 
     @contextmanager
     def trusted(self) -> Generator[None]:
-        """Let raylite's own SQL, and the SQL that vec1 runs for it, bypass the authorizer."""
+        """Let raylite's own SQL, and the SQL that vec1 runs for it, bypass the authorizer and the profile callback.
+
+        vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
+        """
         before, self._authorizer.own = self._authorizer.own, True
+        self.set_profiling(False)
         try:
             yield
         finally:
             self._authorizer.own = before
+            self.set_profiling(True)
 
     def _indexes(self) -> str:
         with self.trusted():

@@ -69,7 +69,10 @@ def search_statement(
 
 @lru_cache(64)
 def _sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
-    """SQLite numbers named parameters in the order of their first use, which `search_statement` follows."""
+    """SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
+
+    With a bare parameter after LIMIT, SQLite would compile the statement again for each search.
+    """
     source = quoted(table)
     indexed = "raylite_vector_metric(:_table, :_column)"
     distance = (
@@ -92,7 +95,7 @@ _plan AS MATERIALIZED (SELECT total(is_ranked) < :_needed AS is_exact FROM _near
 _best AS (
   SELECT id, distance FROM _plan CROSS JOIN _near WHERE NOT is_exact
   UNION ALL SELECT m.id, {distance} FROM _plan CROSS JOIN _matching AS m WHERE is_exact
-  ORDER BY 2 NULLS LAST, 1 LIMIT :_k)
+  ORDER BY 2 NULLS LAST, 1 LIMIT :_k + 0)
 SELECT {selected}b.distance AS distance FROM _best AS b CROSS JOIN {source} AS t ON t._rowid_ = b.id
 WHERE b.distance IS NOT NULL ORDER BY b.distance, b.id"""
 

@@ -19,9 +19,9 @@ from raylite.actors.sqlite.errors import translate
 from raylite.policies import limits
 from raylite.policies.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
 
-_RECALL: Final = 0.97
+_RECALL: Final = 0.98
 """The target on the sample. It leaves a margin for the error of the estimate."""
-_QUANTIZER_RECALL: Final = 0.99
+_QUANTIZER_RECALL: Final = 0.992
 """The target if all buckets are scanned, which leaves the rest of the loss to the choice of buckets."""
 _OVERSAMPLINGS: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
 _QUERIES: Final = 500
