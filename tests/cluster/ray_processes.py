@@ -90,6 +90,8 @@ class RayProcesses:
         return f"{ray_node.LOOPBACK}:{port}"
 
     def start_head(self, **variables):
+        # Ray takes the address that a killed head has left here for a running cluster. `ray stop` deletes it too.
+        Path(self.temp_dir("head"), "ray_current_cluster").unlink(missing_ok=True)
         options = ["--head", f"--port={self.port}", "--include-dashboard=false"]
         self._start_node("head", [*options, f"--ray-client-server-port={free_ports(1)[0]}"], variables)
         self._wait_for_node("head")
