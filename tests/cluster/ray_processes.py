@@ -90,7 +90,7 @@ class RayProcesses:
         return f"{ray_node.LOOPBACK}:{port}"
 
     def start_head(self, **variables):
-        # Ray takes the address that a killed head has left here for a running cluster. `ray stop` deletes it too.
+        # Ray would take a killed head's file, and the workers on this machine, for a running head.
         Path(self.temp_dir("head"), "ray_current_cluster").unlink(missing_ok=True)
         options = ["--head", f"--port={self.port}", "--include-dashboard=false"]
         self._start_node("head", [*options, f"--ray-client-server-port={free_ports(1)[0]}"], variables)
