@@ -23,7 +23,7 @@ def on_held_nodes(
 ) -> dict[str, Any]:
     """Return actor options that keep the actor on the nodes that raylite holds. Blocks.
 
-    Ray reuses the options at every restart, when some nodes may have been drained. The first choice is therefore a
+    Every restart reuses the options, even after some nodes were drained. The first choice is therefore a
     single node, which also has the actor's files. No choice admits a node that joins later. If all named nodes are
     gone, Ray gives the actor up, and raylite starts it again with new options.
 
