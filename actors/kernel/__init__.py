@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import fcntl
 import socket
+import time
 from typing import Protocol
 
 
@@ -57,7 +57,7 @@ def load() -> Kernel:
 
     The choice depends on a feature and not on `sys.platform`, so that tests can run the macOS code on Linux.
     """
-    if hasattr(fcntl, "F_FULLFSYNC"):
+    if not hasattr(time, "CLOCK_BOOTTIME"):
         from raylite.actors.kernel import macos  # noqa: PLC0415 - each module imports only on its own system
 
         return macos

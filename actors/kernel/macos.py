@@ -50,14 +50,18 @@ def prepare_process() -> None:
 
 
 def boot_id() -> str:
-    """Return the UUID that the kernel chose at boot. The boot time would change when the clock is set."""
+    """Return the UUID that the kernel chose at boot, or the boot time if `sysctl` is denied or missing.
+
+    The boot time changes when the clock is set. That looks like a reboot, after which raylite trusts no unsynced file.
+    """
     value = ctypes.create_string_buffer(64)
     size = ctypes.c_size_t(len(value))
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.sysctlbyname(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), "sysctl kern.bootsessionuuid")
-    return value.value.decode()
+    sysctl = getattr(ctypes.CDLL(None), "sysctlbyname", None)
+    if sysctl and sysctl(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)) == 0:
+        return value.value.decode()
+    import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
+
+    return f"booted at {psutil.boot_time():.0f}"
 
 
 def sync(descriptor: int) -> None:

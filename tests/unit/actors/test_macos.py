@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
+import psutil
 import pytest
 
 from raylite.actors import machine
@@ -136,10 +137,13 @@ def test_limit_on_open_files_is_only_raised(monkeypatch, soft, hard, raised):
     assert setrlimit.call_args_list == ([call(resource.RLIMIT_NOFILE, (raised, hard))] if raised else [])
 
 
-def test_missing_boot_id_is_an_error(monkeypatch):
-    monkeypatch.setattr(macos.ctypes, "CDLL", lambda *_, **__: Mock(**{"sysctlbyname.return_value": -1}))
-    with pytest.raises(OSError, match=r"kern\.bootsessionuuid"):
-        macos.boot_id()
+@pytest.mark.parametrize(
+    "libc", [object(), Mock(**{"sysctlbyname.return_value": -1})], ids=["missing", "denied"]
+)
+def test_boot_time_identifies_the_boot_without_sysctl(monkeypatch, libc):
+    monkeypatch.setattr(macos, "ctypes", Mock(wraps=macos.ctypes, CDLL=lambda _: libc))
+    monkeypatch.setattr(psutil, "boot_time", Mock(side_effect=[1000.0, 1000.0, 2000.0]))
+    assert macos.boot_id() == macos.boot_id() != macos.boot_id()
 
 
 def test_pipe_is_ready_when_it_has_data_or_room():
