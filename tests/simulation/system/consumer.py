@@ -28,7 +28,7 @@ SCHEMA = (
 )
 REPLACE = "REPLACE INTO items (id, code, qty) VALUES (abs(?1) % 5, ?1 % 7, 1)"
 PARTS = "INSERT INTO parts SELECT id, ? FROM items"
-FAILS_HALFWAY = "UPDATE items SET qty = iif(id < (SELECT max(id) FROM items), qty + 1, -1)"
+FAILS_HALFWAY = "INSERT INTO items (id, code, qty) VALUES (90, 90, 0), (91, 91, -1)"
 
 
 class Consumer:
