@@ -118,7 +118,8 @@ class Tracer:
         self._d1_limits: D1Limits | None = None
         self._lifted: D1Limits | None = None
         self.consumed = self.row = 0
-        connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, self._profile)
+        vectors.set_profiling = self._set_profiling
+        self._set_profiling(True)
         self._steps, self.on_loop = 0, False
         self.split: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
@@ -345,12 +346,12 @@ class Tracer:
                 yield row
                 own += connection.changes()
 
-        connection.trace_v2(0)
+        self._set_profiling(False)
         try:
             self._current = first  # attribute any error to a running statement
             cursor.executemany(statement.sql, remaining())
         finally:
-            connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, self._profile)
+            self._set_profiling(True)
         self._current = None
         first.duration = boottime() - first.started
         first.changes += connection.total_changes() - before
@@ -484,6 +485,9 @@ class Tracer:
             self.aside = self._current.compiled.sql
             return True
         return False
+
+    def _set_profiling(self, is_on: bool) -> None:
+        self._connection.trace_v2(apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._profile if is_on else None)
 
     def _profile(self, event: dict[str, Mapping[str, int]]) -> None:
         """SQLite's profile callback, which costs about 2.5 us for each statement."""
