@@ -80,6 +80,10 @@ chaos *args:
 failover *args:
     uv run --locked --all-extras python -m benchmarks.failover {{args}}
 
+# compare transfers by `db.call` with interactive transactions and PostgreSQL, e.g. `just calls --rounds 1`
+calls *args:
+    uv run --locked --all-extras python -m benchmarks.calls {{args}}
+
 # measure the processes, memory and CPU of an idle, awake database
 awake *args:
     uv run --locked --all-extras python -m benchmarks.awake {{args}}

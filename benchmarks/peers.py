@@ -25,6 +25,14 @@ COPIES = 5
 CONFIRMING = 3
 TEXT = "x" * 100
 ACCOUNTS = 100
+TRANSFER_PROCEDURE = """
+CREATE PROCEDURE transfer(source bigint, target bigint) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM balance FROM accounts WHERE id = source FOR UPDATE;
+    UPDATE accounts SET balance = balance - 1 WHERE id = source;
+    UPDATE accounts SET balance = balance + 1 WHERE id = target;
+END $$
+"""
 
 Once = Callable[[], Awaitable[object]]
 redis: Any = _redis  # its types say of each command that it may be synchronous
@@ -96,6 +104,7 @@ class Postgres:
         self._sql(f"INSERT INTO t (a, b) VALUES (1, '{TEXT}')")
         self._sql("CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint)")
         self._sql(f"INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS - 1}), 0")
+        self._sql(TRANSFER_PROCEDURE)
 
     async def writer(self) -> Once:
         """See `Peer`."""
@@ -130,6 +139,11 @@ class Postgres:
                 await add.fetch(1, target)
 
         return transact
+
+    async def procedure_caller(self) -> Once:
+        """Return a function that runs the transfer of `transactor` as a stored procedure."""
+        call = await self._prepared(0, "CALL transfer($1, $2)")
+        return lambda: call.fetch(*two_accounts())
 
     async def leave(self) -> None:
         """See `Peer`."""

@@ -228,6 +228,24 @@ def _read_sql(results: Results) -> str:
     )
 
 
+def _calls(results: Results) -> str:
+    run = results["calls"]
+    rates = {way["name"]: median(way["per_second"]) for way in run["ways"]}
+    baseline = rates["PostgreSQL, interactive"]
+    return table(
+        ("Transfer", "Latency, one caller", f"Transfers/s, {run['callers']} callers", "Relative"),
+        (
+            (
+                way["name"],
+                f"{_number(median(way['latency_ms']))} ms",
+                _number(rates[way["name"]]),
+                f"{rates[way['name']] / baseline:.2f}×",
+            )
+            for way in run["ways"]
+        ),
+    )
+
+
 def _runs(results: Results) -> str:
     machines = dict.fromkeys(run["machine"] for run in results.values())
     rows = [(f"`{run['command']}`", run["date"], str(run["load"])) for run in results.values()]
@@ -252,5 +270,6 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "watch": _watch,
     "fork": _fork,
     "read-sql": _read_sql,
+    "calls": _calls,
     "runs": _runs,
 }
