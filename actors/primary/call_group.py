@@ -16,6 +16,7 @@ from raylite.actors.primary.write_request import WriteRequest
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.request import SEE_QUERIES
+from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.policies import limits
 from raylite.policies.calls import Call, Returned
 from raylite.policies.errors import Cancelled, Error, Overloaded
@@ -115,7 +116,7 @@ class CallGroup:
             self.apart.append(request)
             return 0
         self._runs.append((request, run, execution))
-        return sum(map(len, execution.results[0].rows[0]))  # type: ignore[arg-type]
+        return row_bytes(execution.results[0].rows[0])
 
     def _begin(self) -> Error | None:
         error = self._file.step(self._query(Mode.BATCH, (), 0)).error

@@ -47,7 +47,7 @@ def dump_response(value: object) -> bytes:
     return file.getvalue()
 
 
-class _RequestPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _RequestPickler(cloudpickle.Pickler):
     def __init__(self, file: io.BytesIO, with_own_code: bool) -> None:
         super().__init__(file)
         self._with_own_code = with_own_code
@@ -86,7 +86,7 @@ class _RequestPickler(cloudpickle.Pickler):  # type: ignore[misc]
                     cloudpickle.unregister_pickle_by_value(module)
 
 
-class _ResponsePickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _ResponsePickler(cloudpickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         # By value, loading would overwrite the methods of the caller's class with copies that have other globals.
         if isinstance(value, type) and (token := _received_tokens.get(value)) is not None:
@@ -114,4 +114,4 @@ def _exception(kind: type[BaseException], arguments: tuple[object, ...]) -> Base
 
 
 def _cached(function: Callable[..., object], parameters: dict[str, Any]) -> Callable[..., object]:
-    return lru_cache(**parameters)(function)
+    return lru_cache(parameters["maxsize"], parameters["typed"])(function)
