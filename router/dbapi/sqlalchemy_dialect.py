@@ -157,15 +157,15 @@ class RayliteDialect(SQLiteDialect):
         """None, likewise."""
         return []
 
-    def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:  # type: ignore[override]
+    def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
         """Leave out the tables of vector indexes, which a generated migration would otherwise drop."""
-        return [one for one in super().get_table_names(*arguments, **options) if not is_internal(one)]
+        names = super().get_table_names(*arguments, **options)  # type: ignore[no-untyped-call]
+        return [one for one in names if not is_internal(one)]
 
-    def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:  # type: ignore[override]
+    def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:
         """Leave out the SQLite index that belongs to a vector index."""
-        return [
-            one for one in super().get_indexes(*arguments, **options) if not is_internal(one["name"] or "")
-        ]
+        indexes = super().get_indexes(*arguments, **options)  # type: ignore[no-untyped-call]
+        return [one for one in indexes if not is_internal(one["name"] or "")]
 
     def _get_table_pragma(
         self, connection: Any, pragma: Any, table_name: Any, schema: Any = None
