@@ -22,9 +22,10 @@ from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 from raylite.policies.transfer import Kind
+from raylite.policies.vectors import NOT_INTERNAL
 
 _MESSAGE_CHARACTERS: Final = 400
-_USER_OBJECTS: Final = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
+_USER_OBJECTS: Final = f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}"
 
 
 class LoadingEngine(VectorEngine):
