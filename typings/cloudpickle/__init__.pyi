@@ -1,8 +1,8 @@
+"""The parts that raylite uses; the package has no types of its own."""
+
 import pickle
 from types import ModuleType
 from typing import IO, Any
-
-"""The two functions that raylite uses; the package has no types of its own."""
 
 def dumps(obj: object) -> bytes: ...
 def loads(data: bytes) -> object: ...
