@@ -304,9 +304,11 @@ def test_function_cannot_use_a_handle(db):
 
 
 def test_function_runs_in_a_process_without_ray_and_cannot_connect(db):
-    pid, has_ray, environment = db.call(lambda tx: (os.getpid(), "ray" in sys.modules, dict(os.environ)))
+    pid, heavy_modules, environment = db.call(
+        lambda tx: (os.getpid(), {"ray", "numpy"} & {*sys.modules}, dict(os.environ))
+    )
     assert pid != os.getpid()
-    assert not has_ray
+    assert not heavy_modules
     with pytest.MonkeyPatch.context() as patch:  # importing Ray in that process would take seconds
         for name in environment.keys() - os.environ.keys():
             patch.setenv(name, environment[name])
