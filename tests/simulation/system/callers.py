@@ -41,9 +41,8 @@ def increment(tx, number, ending="return"):
         tx.execute("INSERT OR ROLLBACK INTO counter VALUES (1, 0)")
     if ending == "slow":
         machine.here.sleep(1.5 * limits.CALL_SHARE_SECONDS)
-    while ending == "hang":
-        machine.here.sleep(0.5)
-        tx.execute("SELECT 1")
+    if ending == "hang":
+        machine.here.event().wait()
     return n
 
 
