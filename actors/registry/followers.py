@@ -70,6 +70,7 @@ class Surveyor:
         self._failure: tuple[str, ...] = ()
         self._cluster, self._virtual, self._clock = cluster, tuple(virtual), clock
         self._scanned = {site.node for site in sites}
+        self._added_at: dict[str, float] = {}
         self._retries: dict[str, _Retry] = {}
         self._surveyed: dict[str, bool] | None = None
         self._too_few_since: float | None = None
@@ -155,6 +156,10 @@ class Surveyor:
                 if any(node.region in missing for node in self._unused()):
                     await self._grow(Growth(regions=tuple(sorted(missing))))
 
+    def is_new(self, follower: str) -> bool:
+        """Return whether a survey found or added this follower so recently that it may still be starting."""
+        return self._clock() - self._added_at.get(follower, -math.inf) < limits.START_SECONDS
+
     def _unused(self) -> list[Node]:
         held = {site.node for site in self.sites}
         return [node for node in usable_nodes([*self._live.values()]) if node.id not in held]
@@ -206,6 +211,7 @@ class Surveyor:
         found = await self._cluster.survey(
             self.sites, spare=spare, scope=SurveyScope(growth, tuple(new), skipped)
         )
+        self._added_at |= {site.follower: self._clock() for site in found.sites if site not in self.sites}
         self.sites, self._disk_problems = found.sites, found.problems
         self._choose_serving()
         # A node that was lost or drained during the survey causes another one.
@@ -283,7 +289,12 @@ class Enlistment:
         stay = [site for site in await self._surveyor.present(cached=True) if site.follower in beside]
         left = [site for site in await self._surveyor.available(cached=True) if site.follower not in excluded]
         chosen = choose_followers(database_id, left, near, self._regions, 1, stay)
-        return chosen[0] if chosen else ""
+        if not chosen:
+            return ""
+        # The primary would pass over a follower that is still starting, and raylite would then take yet another node.
+        while self._surveyor.is_new(chosen[0]) and not await self._followers.responding(chosen):  # noqa: ASYNC110
+            await asyncio.sleep(limits.RETRY_SECONDS)
+        return chosen[0]
 
     async def found(self, entry: DatabaseEntry) -> None:
         """Create the log on the members, and return once a quorum has it.

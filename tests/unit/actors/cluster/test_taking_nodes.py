@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
+from unittest import mock
 
 import msgspec
 import pytest
@@ -224,9 +225,11 @@ def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
 def test_substitute_and_named_region_take_a_node(monkeypatch):
     cluster = Cluster(monkeypatch, workers(7))
     members = [site.follower for site in cluster.first]
-    enlistment = Enlistment(None, cluster.surveyor, Regions())
+    calls = mock.Mock(responding=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]]))
+    enlistment = Enlistment(calls, cluster.surveyor, Regions())
     for _ in range(2):
         assert asyncio.run(enlistment.substitute("id", "enam", members[1:], members[:1])) == "follower:5"
+    assert calls.responding.await_count == 3, "a substitute is named only once it has started"
     cluster.add("far", "weur", autoscaled=True)
     assert asyncio.run(cluster.surveyor.regions()) == ("enam",)
     asyncio.run(cluster.surveyor.cover(("", "weur", "apac")))
