@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import handles, nodes, ray_actors
 from raylite.actors.cluster.listing import list_databases
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
@@ -87,8 +87,10 @@ def _registry(seconds: float = limits.CALL_SECONDS) -> Registry:
 async def _databases(follower: str) -> list[str]:
     """The names of all databases that may have it as a follower, the registry's own first."""
     overview = await _registry(limits.START_SECONDS).overview()
-    if follower not in overview.actors:
-        raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
+    if follower not in overview.actors:  # the overview omits a replaced follower whose node is gone
+        plan = await ray_actors.asked(nodes.recall)
+        if plan is None or all(site.follower != follower for site in plan.sites):
+            raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries = await list_databases(handles.call, seconds=limits.START_SECONDS)
     asked = [one for one in entries if not one.asleep or _has(one, follower)]
     return [REGISTRY_DATABASE, *(one.name for one in asked if one.members)]  # the others are only begun

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import handles, nodes
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import Overview
-from raylite.router.client.followers import replace_follower
+from raylite.policies.system import Site
+from raylite.router.client.followers import rebalance, replace_follower
 
 
 def entry(name: str, *followers: int, asleep: bool = False) -> DatabaseEntry:
@@ -44,6 +47,7 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
         return "" if "elsewhere" in actor else "follower:3"
 
     monkeypatch.setattr(handles, "call", call)
+    monkeypatch.setattr(nodes, "recall", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")]))
     return made
 
 
@@ -77,6 +81,24 @@ def test_a_database_that_is_ill_keeps_no_other_from_being_seen_to(calls: list[tu
 def test_a_follower_that_the_system_does_not_have_is_refused(calls: list[tuple[object, ...]]) -> None:
     with pytest.raises(raylite.Error, match="no such follower"):
         replace_follower("follower:99")
+
+
+def test_command_can_be_repeated_for_a_follower_whose_node_is_gone(calls):
+    replace_follower("follower:7")
+    assert ("registry", "replace_follower", "follower:7", "") in calls
+
+
+def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
+    made = []
+
+    async def call(actor, method, *arguments, seconds):
+        made.append((actor, method))
+        answers = {"take_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
+        return answers.get(method, "follower:5")
+
+    monkeypatch.setattr(handles, "call", call)
+    assert rebalance() == {"_registry": "follower:5"}
+    assert made[:3] == [("registry", "take_nodes"), ("follower:5", "endpoint"), ("registry", "crowded")]
 
 
 def test_what_is_no_followers_name_is_refused_before_anything_is_asked(
