@@ -143,7 +143,9 @@ def a_follower_is_replaced_by_command(cluster: SeveralNodes) -> None:
 
 
 async def leaves_unused(count: int) -> bool:
-    return (await asyncio.to_thread(raylite.held_nodes)).unused == count
+    """Whether at least five nodes have joined, and raylite holds all but `count` of them."""
+    report = await asyncio.to_thread(raylite.held_nodes)
+    return report.unused == count and len(report.held) + count >= 5
 
 
 async def runs_on(cluster: SeveralNodes, actor: str, node: str) -> bool:
@@ -191,7 +193,7 @@ def test_what_began_on_one_node_survives_its_loss_once_followers_were_moved(tmp_
         assert background.run(tolerates(0))
         for name in "bcde":
             first.add(name)
-        background.run(until(partial(leaves_unused, 4), 60))
+        background.run(until(partial(leaves_unused, 2), 60))  # raylite takes the first node of each region
         assert "raylite rebalance" in first.command("status")["nodes"]["hints"][0]
         moment = time.monotonic()
         moved = first.command("rebalance")
