@@ -119,14 +119,14 @@ def test_deferred_keys_and_pragmas_apply_to_each_call_separately():
 def test_slow_function_lets_the_earlier_calls_of_its_group_commit():
     async def use(system, driver):
         database, began = await warm(driver), machine.boottime()
-        first = asyncio.ensure_future(database.call(increment, 1))
-        rest = asyncio.ensure_future(
-            together(database.call(increment, 2, "hang", timeout=6), database.call(increment, 3, timeout=3))
-        )
+        first, *rest = [
+            asyncio.ensure_future(database.call(increment, *arguments, timeout=seconds))
+            for arguments, seconds in (((1,), 30), ((2, "hang"), 6), ((3,), 3))
+        ]
         assert await first == 1
         assert machine.boottime() - began < 2 * limits.CALL_SHARE_SECONDS
-        assert [type(one) for one in await rest] == [LimitExceeded, Overloaded]
-        assert (runs[(1,)], runs[(3,)], await counter(database)) == (1, 0, 1)
+        assert [type(one) for one in await together(*rest)] == [LimitExceeded, Overloaded]
+        assert (runs[(1,)], runs[2, "hang"], runs[(3,)], await counter(database)) == (1, 2, 0, 1)
 
     used(use)
 
