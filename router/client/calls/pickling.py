@@ -61,7 +61,8 @@ class _RequestPickler(cloudpickle.Pickler):
         if module is None or not (self._with_own_code and is_own(module)):
             reduced = super().reducer_override(value)
         elif isinstance(value, _CACHE_WRAPPER):
-            return _cached, (value.__wrapped__, value.cache_parameters())
+            parameters = value.cache_parameters()
+            return _cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
         else:
             reduced = self._reduce_by_value(value, module)
         if (
@@ -113,5 +114,5 @@ def _exception(kind: type[BaseException], arguments: tuple[object, ...]) -> Base
     return BaseException.__new__(kind, *arguments)
 
 
-def _cached(function: Callable[..., object], parameters: dict[str, Any]) -> Callable[..., object]:
-    return lru_cache(parameters["maxsize"], parameters["typed"])(function)
+def _cached(function: Callable[..., object], size: int | None, typed: bool) -> object:
+    return lru_cache(size, typed)(function)
