@@ -18,6 +18,11 @@ simulated *args:
 cluster *args:
     uv run --locked --all-extras pytest --numprocesses=0 tests/cluster --ignore=tests/cluster/test_sessions.py {{args}}
 
+# run the service tests and the demo with the macOS code, and without the calls that only Linux has
+portable *args:
+    tests/portable/run uv run --locked --all-extras pytest tests/services {{args}}
+    tests/portable/run uv run --locked raylite demo --seconds 5
+
 # format the code, and check lint and import rules
 lint:
     uv run --locked ruff format .
@@ -71,6 +76,14 @@ bench *args:
 # compare the HTTP API with D1 in workerd, which `just compat` installs
 bench-http *args:
     PYTHONPATH=. uv run --locked --all-extras python -m benchmarks.http {{args}}
+
+# measure the delay from a write to a live query and to a change feed, beside PostgreSQL's NOTIFY
+bench-watch *args:
+    uv run --locked --all-extras python -m benchmarks.watch {{args}}
+
+# measure vector search beside NumPy and pgvector; `python -m benchmarks.embeddings` makes the data
+vectors *args:
+    uv run --locked --all-extras python -m benchmarks.vectors {{args}}
 
 # kill, pause, disconnect and corrupt actors under load, then check every response that clients got
 chaos *args:

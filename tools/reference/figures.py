@@ -252,6 +252,33 @@ def _runs(results: Results) -> str:
     return f"Machine: {'; '.join(machines)}.\n\n{table(('Command', 'Date', 'Load average at start'), rows)}"
 
 
+def _vectors(results: Results) -> str:
+    run = results["vectors"]
+    labels = {
+        "raylite": "raylite, in a session",
+        "pgvector": f"pgvector {run['pgvector_version']}, HNSW with `ef_search` {run['ef_search']}",
+        "numpy": "NumPy, brute force",
+    }
+    builds = {name: f"{seconds:.0f} s" for name, seconds in run["build_seconds"].items()}
+    rows = [(label, run["systems"][name], builds.get(name, "")) for name, label in labels.items()]
+    rows += [
+        (f"raylite, filter matching {share}% of the rows", one, "") for share, one in run["filtered"].items()
+    ]
+    return table(
+        (
+            f"{run['rows']:,} vectors of {run['dimensions']} dimensions",
+            "Recall@10",
+            "Median",
+            "p99",
+            "Index build",
+        ),
+        (
+            (label, f"{one['recall']:.3f}", f"{one['p50_ms']:.1f} ms", f"{one['p99_ms']:.1f} ms", build)
+            for label, one, build in rows
+        ),
+    )
+
+
 _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
     "durability": _durability,
@@ -271,5 +298,6 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "fork": _fork,
     "read-sql": _read_sql,
     "calls": _calls,
+    "vectors": _vectors,
     "runs": _runs,
 }
