@@ -158,16 +158,12 @@ class Watchers:
             await group.woken.wait()
         elif not group.query.statements:
             for waiter in due:
-                self._respond(group, waiter, self._no_rows(position))
+                self._respond(group, waiter, self._no_rows(position, position))
         else:
-            self._budget.busy_queries += 1
-            try:
-                async with self._lanes[group.query.only_reads]:
-                    cost_seconds = await self._rerun(group) if group.waiters else 0.0
-                # The group outlives its polls during the pause, so a client cannot avoid it by polling again.
-                await asyncio.sleep(self._budget.pause_seconds(cost_seconds))
-            finally:
-                self._budget.busy_queries -= 1
+            async with self._lanes[group.query.only_reads]:
+                cost_seconds = await self._rerun(group) if group.waiters else 0.0
+            # The group outlives its polls during the pause, so a client cannot avoid it by polling again.
+            await self._budget.pause(cost_seconds)
 
     async def _rerun(self, group: _Group) -> float:
         """Run the query, respond to the polls whose result differs, and return the cost in seconds."""

@@ -212,6 +212,26 @@ def test_watchers_in_a_host_keep_to_their_share_of_the_cpu():
     used(use, config=Config(placement="shared"))
 
 
+def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        cheap = [Consumer(db.prepare("SELECT max(n) + 0 * ? FROM t").bind(key)) for key in range(30)]
+        expensive, start = Consumer(db.prepare(ALL)), StatementRun.__init__
+        await until(lambda: len(system.service(PRIMARY).watchers or ()) == len(cheap) + 1)
+
+        def start_slowly(self, compiled, *arguments):
+            start(self, compiled, *arguments)
+            machine.here.sleep(0.2 if compiled.sql == ALL else 0.02)
+
+        StatementRun.__init__ = start_slowly
+        await insert(db, 1)
+        await expensive.reaches([1])
+        await insert(db, 2)
+        await expensive.reaches([1, 2], 10)  # both rounds cost 1.6 s of CPU in all
+
+    used(use)
+
+
 def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
     async def use(system, driver):
         limits.WATCHERS = 30
@@ -235,7 +255,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
             one.task.cancel()
         await asyncio.sleep(limits.WATCH_POLL_SECONDS + 1)
         await until(lambda: not primary.watchers._groups, 150)
-        assert (primary.watch_budget.waiters, primary.watch_budget.busy_queries) == (0, 0)
+        assert (primary.watch_budget.waiters, primary.watch_budget.pauses) == (0, [])
 
     used(use)
 
