@@ -90,6 +90,13 @@ class Watchers:
                 history.check(bookmark)
         if query.statements and not watch.after:
             return self._run_first(query, watch, str(position))
+        waiter = _Waiter(watch.after, query.bookmark, watch.digest, Later(loop=self._loop))
+        is_due = waiter.is_due(str(position))
+        if (
+            is_due and not query.statements
+        ):  # the timer of a short wait could fire before the group's task runs
+            waiter.response.give(self._no_rows(str(position), str(position)))
+            return waiter.response
         self._check_room()
         shared = Query(
             query.database, query.mode, query.statements, "", watch.run_seconds, dialect=query.dialect,
@@ -99,12 +106,11 @@ class Watchers:
         if (group := self._groups.get(key)) is None:
             group = self._groups[key] = _Group(shared)
             self._service.hold(self._serve(key, group))
-        waiter = _Waiter(watch.after, query.bookmark, watch.digest, Later(loop=self._loop))
         seconds = max(0.0, min(self._poll_seconds, watch.wait_seconds, query.seconds))
         group.waiters[waiter] = self._loop.call_later(seconds, self._expire, group, waiter)
         self._count += 1
         self._budget.waiters += 1
-        if waiter.is_due(str(position)):
+        if is_due:
             group.woken.set()
         return waiter.response
 
@@ -198,11 +204,16 @@ class Watchers:
             return to_failure(NotAllowed("watching a statement that writes", "Watch a SELECT statement."))
         return answer
 
-    def _no_rows(self, seen: str) -> Answer:
-        return Answer([], seen, self._service.name, self._service.region, self._is_primary, False, seen=seen)
+    def _no_rows(self, bookmark: str, seen: str) -> Answer:
+        service = self._service
+        return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
     def _expire(self, group: _Group, waiter: _Waiter) -> None:
-        self._respond(group, waiter, self._no_rows(waiter.after))
+        """End a poll without results. A bookmark after `seen` tells the client that a run is still due."""
+        try:
+            self._respond(group, waiter, self._no_rows(str(self._progress()[0]), waiter.after))
+        except Error as error:
+            self._respond(group, waiter, to_failure(error))
 
     def _fail(self, group: _Group, error: Error) -> None:
         for waiter in [*group.waiters]:

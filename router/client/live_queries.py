@@ -104,7 +104,9 @@ class ResultPoller:
             if not after:
                 session.saw(answer.bookmark)
             if boottime() >= until:
-                return None
+                if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
+                    return None
+                self._after = ""  # no run has seen the latest commit yet, so one last run decides
 
     def accept(self, asked: Asked) -> str:
         """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
@@ -155,7 +157,6 @@ class _LiveQuery:
 
     def _accept(self, asked: Asked | None) -> LiveResult | None:
         if asked is None:
-            self._is_closed = True
             return None
         result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
         return _live_result(result, self._poller.accept(asked))
@@ -170,8 +171,9 @@ class _LiveQuery:
 class LiveQuery(_LiveQuery):
     """An iterator over the changing results of a statement, created by `Statement.watch`.
 
-    Each item is a `LiveResult`. After an error or an interrupt, iteration can continue where it stopped. As a context
-    manager, the iterator is closed at the end of the block. Only one thread at a time may iterate.
+    Each item is a `LiveResult`. After an error, an interrupt or an `idle_timeout`, another loop continues where the
+    last one stopped. As a context manager, the iterator is closed at the end of the block. Only one thread at a time
+    may iterate.
     """
 
     def __enter__(self) -> Self:

@@ -232,6 +232,37 @@ def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
     used(use)
 
 
+def test_idle_timeout_does_not_drop_a_committed_change():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        session = await near_session(driver)
+        lives = [one.prepare(ALL).watch(idle_timeout=0.05) for one in (db, session)]
+        for live in lives:
+            await anext(live)
+        starts = delay_reads(ALL, 0.2)
+        system.service(REPLICA)._following.close()
+        await insert(session, 1)
+        for live in lives:
+            assert [result.rows async for result in live] == [[(1,)]]
+
+        starts.clear()
+        assert [result async for result in lives[0]] == []
+        assert not starts, "without a commit, the statement does not run"
+        await insert(db, 2)
+        assert [result.rows async for result in lives[0]] == [[(1,), (2,)]]
+
+    used(use)
+
+
+def test_wait_for_an_earlier_commit_ends_at_once_and_needs_no_room():
+    async def use(system, driver):
+        limits.WATCHERS = 0
+        asker = (await prepared(driver, "shop")).with_session().asker
+        assert await wait_for_commit(asker.router, asker.database_id, "", 0, primary=True)
+
+    used(use)
+
+
 def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
     async def use(system, driver):
         limits.WATCHERS = 30
