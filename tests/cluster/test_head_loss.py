@@ -168,6 +168,5 @@ def test_up_restores_everything_without_gcs_fault_tolerance(cluster):
     scenario.up()
     cluster.healthy_status()
     scenario.report("From the head's start until status is healthy", scenario.returned_at, time.time())
-    print(f"The program's exit status: {scenario.program.poll()}")
-    print(cluster.output("callers").read_text()[-1500:])
+    assert scenario.program.poll() is None  # it belongs to the old cluster, and gets errors
     scenario.check_data()
