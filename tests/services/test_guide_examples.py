@@ -13,7 +13,16 @@ def python_examples(guide):
 
 
 @pytest.mark.parametrize(
-    "guide", ["change-feed", "transactions", "large-results", "errors-and-retries", "python-tools", "tenants"]
+    "guide",
+    [
+        "change-feed",
+        "functions",
+        "transactions",
+        "large-results",
+        "errors-and-retries",
+        "python-tools",
+        "tenants",
+    ],
 )
 def test_guide_examples_print_what_the_guide_shows(guide):
     code, output = python_examples(guide)
