@@ -77,7 +77,7 @@ def _sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | 
     indexed = "raylite_vector_metric(:_table, :_column)"
     distance = (
         f"CASE ifnull(:_metric, {indexed}) WHEN 'l2' THEN sqrt(vec1_l2_distance(m.vector, :_query)) "
-        "ELSE vec1_cos_distance(m.vector, :_query) END"
+        "ELSE max(vec1_cos_distance(m.vector, :_query), 0.0) END"
     )
     selected = "t.*, " if columns is None else "".join(f"t.{quoted(one)}, " for one in columns)
     return f"""WITH

@@ -98,7 +98,8 @@ def _nearest(
     """Return for each query the vectors that are at most as far as its k-th neighbour."""
     if metric == "cosine":
         lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
-        vectors, offsets = vectors / np.where(lengths > 0, lengths, 1), np.zeros(1, np.float32)
+        vectors = np.divide(vectors, lengths, out=np.zeros_like(vectors), where=lengths > 0)
+        offsets = np.zeros(1, np.float32)
     else:
         centre = vectors.mean(axis=0)  # a large common offset would swamp the differences
         queries, vectors = queries - centre, vectors - centre
