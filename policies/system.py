@@ -162,13 +162,22 @@ def checked_retention(days: float) -> float:
 
 
 class RegistryPlan(msgspec.Struct, frozen=True):
-    """What it takes to start the registry. members: first ones of its database; sites: where followers run."""
+    """What it takes to start the registry.
+
+    Attributes:
+        members: The last known members of the catalogue's database.
+        sites: Where the followers run.
+        first_members: The members that the catalogue began with. Every data directory must name the same ones.
+        next_follower: The lowest follower number that was unused at the system's start.
+    """
 
     record: SystemRecord
     members: Members
     sites: tuple[Site, ...]
     settings: Settings
     goal: NodeGoal = NodeGoal()
+    first_members: Members | None = None
+    next_follower: int = 0
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):

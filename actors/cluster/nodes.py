@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
@@ -137,6 +137,20 @@ def keep(
     failed: see `on_nodes`.
     """
     return len(on_nodes(nodes, partial(_keep, data_dir, record, members, next_follower), failed))
+
+
+def keep_through(
+    followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
+) -> None:
+    """As `keep`, but in these follower actors, because Ray runs no task on a draining node. Ignores failures."""
+
+    def store(_follower: object) -> bool:
+        return _keep(data_dir, record, members, next_follower)
+
+    if calls := [follower.__ray_call__.remote(store) for follower in followers]:
+        for call in ray.wait(calls, num_returns=len(calls), timeout=limits.REGISTRY_SECONDS)[0]:
+            with suppress(RayError):
+                ray.get(call)
 
 
 def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:

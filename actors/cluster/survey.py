@@ -214,7 +214,7 @@ def followers_of(
     """Start the followers that are on the nodes' disks and not among `sites`, and new ones where raylite needs them.
 
     A scan runs a task on the node, which resets the autoscaler's idle timer. A survey therefore scans as few nodes as
-    it can. Ray restarts a registry with the arguments of its first process, so the plan may know further sites.
+    it can. A registry restarts with the arguments of its first process, so the plan may know further sites.
     """
     plan = nodes.recall()
     assert plan is not None, "a registry is started with a plan"
@@ -228,15 +228,21 @@ def followers_of(
     due = held | {*scope.new} | (candidates - {*scope.skipped})
     scanned = [node for node in alive if node.id in due and not node.draining]
     holdings = nodes.holdings(scanned, settings.data_dir, failed)
-    found, _ = without_foreign(holdings, plan.record)
+    ours, _ = without_foreign(holdings, plan.record)
+    # If all held nodes drain, no scanned disk has the system's metadata.
+    found = {**ours, "": Holding(members=plan.first_members, next_follower=plan.next_follower)}
     placed = place(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
     there = [node for node in alive if any(site.node == node.id for site in placed)]
     following = next_number(found, (*sites, *placed))
-    first = next((one.members for one in found.values() if one.members is not None), plan.members)
-    # The first members: the plan's are those of now.
+    known = next_number(found, sites)
+    first = next((one.members for one in found.values() if one.members is not None), None)
     kept = nodes.keep(there, settings.data_dir, plan.record, first, following, failed)
+    if following > known:  # the draining nodes may be the only ones at the next start
+        draining = {node.id for node in alive if node.draining}
+        leaving = {site.node: ray_actors.find(site.follower) for site in sites if site.node in draining}
+        running = [handle for handle in leaving.values() if handle is not None]
+        nodes.keep_through(running, settings.data_dir, plan.record, first, following)
     if 2 * kept < len(there):  # its number could be given to another one
-        known = next_number(found, sites)
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:

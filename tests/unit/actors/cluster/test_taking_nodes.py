@@ -15,7 +15,7 @@ from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.registry.followers import Enlistment, Surveyor
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import SPARE_SECONDS
-from raylite.policies.quorum import Members
+from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     RECORD_VERSION,
@@ -29,6 +29,7 @@ from raylite.policies.system import (
 
 SETTINGS = Settings("system", "data", b"key", Regions())
 RECORD = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
+FIRST_MEMBERS = Members((Member("follower:0", "first"),))
 HEAD = Node("head", "enam", head=True)
 
 
@@ -44,19 +45,24 @@ class Cluster:
         self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
         monkeypatch.setattr(nodes, "holdings", self._holdings)
-        monkeypatch.setattr(
-            nodes, "keep", lambda there, *_: self.tasks.update(one.id for one in there) or len(there)
-        )
+        self.metadata = {}
+        monkeypatch.setattr(nodes, "keep", self._keep)
+        monkeypatch.setattr(nodes, "keep_through", self._store)
         monkeypatch.setattr(nodes, "recall", lambda: self.plan)
         monkeypatch.setattr(nodes, "remember", lambda plan: setattr(self, "plan", plan))
         monkeypatch.setattr(nodes, "incompatible_nodes", list)
-        monkeypatch.setattr(ray_actors, "find", lambda _: None)
+        self.running = {}  # a follower's handle is its node
+        monkeypatch.setattr(ray_actors, "find", self.running.get)
+        monkeypatch.setattr(ray_actors, "kill", lambda _: None)
+        monkeypatch.setattr(nodes, "node_of", str)
         self.failed = {}
         there, found = survey.scan_at_start("data", self.failed)
         self.first, goal = survey.at_start(
             there, found, (), spare=not journals, take_autoscaled=take_autoscaled
         )
-        self.plan = RegistryPlan(RECORD, Members(()), self.first, SETTINGS, goal)
+        following = survey.next_number(found, self.first)
+        self.plan = RegistryPlan(RECORD, FIRST_MEMBERS, self.first, SETTINGS, goal, FIRST_MEMBERS, following)
+        self._store([site.node for site in self.first], "data", RECORD, FIRST_MEMBERS, following)
         for site in self.first:
             self._start(site)
         self.restart_registry()
@@ -72,9 +78,19 @@ class Cluster:
 
     def _holding(self, node):
         numbers = sorted(self.journals.get(node, ()))
-        return Holding(journals=tuple(Journal(number, "system", node, node) for number in numbers))
+        journals = tuple(Journal(number, "system", node, node) for number in numbers)
+        return Holding(None, *self.metadata.get(node, (None, 0)), journals)
+
+    def _keep(self, there, path, record, members, following, _failed):
+        self.tasks.update(one.id for one in there)
+        self._store([one.id for one in there], path, record, members, following)
+        return len(there)
+
+    def _store(self, there, _path, _record, members, following):
+        self.metadata |= dict.fromkeys(there, (members, following))
 
     def _start(self, site):
+        self.running[site.follower] = site.node
         self.journals.setdefault(site.node, set()).add(follower_number(site.follower))
 
     async def nodes(self):
@@ -209,6 +225,26 @@ def test_only_node_keeps_working_while_it_drains(monkeypatch):
     assert (cluster.followers, cluster.surveyor.draining) == ({"head": 5}, set())
     cluster.add("new")
     assert (cluster.followers, cluster.surveyor.draining) == ({"new": 5}, {"head"})
+
+
+def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
+    """No disk can be scanned then. Nodes that disagree about the first members would refuse the next start."""
+    cluster = Cluster(monkeypatch, [HEAD])
+    nodes.remember_members(Members((Member("follower:3", "later"),)))
+    cluster.plan = msgspec.structs.replace(cluster.plan, next_follower=7)  # the nodes of 5 and 6 are down
+    cluster.drain("head")
+    cluster.add("new")
+    assert cluster.metadata["new"] == (FIRST_MEMBERS, 12)
+    assert cluster.journals["new"] == {7, 8, 9, 10, 11}
+
+
+def test_draining_nodes_learn_the_numbers_of_their_successors(monkeypatch):
+    """If the last node to stop is late at the next start, the others must not use its followers' numbers again."""
+    cluster = Cluster(monkeypatch, workers(3))
+    cluster.drain("w0")
+    cluster.drain("w1")
+    early = {node: cluster._holding(node) for node in ("w0", "w1")}
+    assert survey.next_number(early, ()) > max(cluster.journals["w2"])
 
 
 def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
