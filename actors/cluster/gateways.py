@@ -1,4 +1,4 @@
-"""Gateways of the HTTP API: an actor on each node that listens, which Ray starts again where it was."""
+"""Gateways of the HTTP API: an actor on each node that listens, which restarts on the same node after a crash."""
 
 from __future__ import annotations
 

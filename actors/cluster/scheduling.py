@@ -1,4 +1,4 @@
-"""Chooses the nodes on which Ray may start, and later restart, an actor that is not a follower."""
+"""Chooses the nodes on which an actor that is not a follower may start and restart."""
 
 from __future__ import annotations
 

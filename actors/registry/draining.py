@@ -1,7 +1,7 @@
 """Takes raylite off the nodes that Ray or an operator drains (docs/operations/draining.md).
 
 A drain has no state of its own. Ray stores which nodes drain, and each check derives the remaining work from the
-catalogue and from the actors' locations. A new registry therefore continues a drain, and an actor that Ray restarts
+catalogue and from the actors' locations. A new registry therefore continues a drain, and an actor that restarts
 on a drained node is moved again.
 """
 

@@ -104,7 +104,7 @@ class Surveyor:
 
     @property
     def has_surveyed(self) -> bool:
-        """Whether `sites` is current. Ray restarts a registry with the sites that its first process was given."""
+        """Whether `sites` is current. A registry restarts with the sites that its first process was given."""
         return bool(self._virtual) or self._surveyed is not None
 
     @property
