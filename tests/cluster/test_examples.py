@@ -1,4 +1,5 @@
 """Every Python and shell example of the README and the tutorial runs as written, and prints what the page shows.
+So does `examples/agents.py`.
 
 Two things differ from a reader's machine. pip takes the dependencies from this environment instead of an index, and
 the README's `pytest` selects one test file, because this test must not run the whole suite again.
@@ -81,3 +82,21 @@ def test_tutorial_examples(tmp_path, environment):
         subprocess.run(["raylite", "down"], env=environment, timeout=150, check=False)
         raise
     assert (tmp_path / "shop.db").read_bytes().startswith(b"SQLite format 3")
+
+
+@pytest.mark.timeout(400)
+def test_agents_answer_each_other(tmp_path, environment):
+    environment["RAYLITE_DATA"] = str(tmp_path / "data")
+    command = [sys.executable, ROOT / "examples/agents.py"]
+    printed = run(command, cwd=tmp_path, env=environment, timeout=300).splitlines()
+    assert [
+        line for line in printed if not line.startswith(("(", "\x1b"))
+    ] == [  # Ray forwards its actors' logs
+        "baker: When should I prune my apple trees?",
+        "  gardener: Prune apple trees late in winter.",
+        "gardener: What happens to the sails in a storm?",
+        "  sailor: Reef the sails before the storm arrives.",
+        "sailor: How long until sourdough bread rises?",
+        "  baker: Sourdough bread rises overnight in a cool kitchen.",
+        "The baker now remembers: Prune apple trees late in winter.",
+    ]
