@@ -35,6 +35,9 @@ class LiveResult(Result, frozen=True, dict=True):
     """A `Result` that a live query returned.
 
     Attributes:
+        results: As in `Result`.
+        meta: As in `Result`.
+        success: As in `Result`.
         bookmark: A bookmark that covers the result. A session that starts from it sees this state or a newer one.
     """
 

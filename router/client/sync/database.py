@@ -495,7 +495,11 @@ class Database(Feed, Calls):
         return background.run(work, self._maintenance_seconds)
 
     def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
-        """Return the database's vector indexes, ordered by table and column."""
+        """Return the database's vector indexes, ordered by table and column.
+
+        Args:
+            timeout: The time limit for the call, in seconds.
+        """
         return run_read_only(self._inner.vector_indexes(timeout=timeout), self._maintenance_seconds)
 
     def load(
