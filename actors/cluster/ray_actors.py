@@ -24,7 +24,7 @@ from ray.exceptions import GetTimeoutError, RayError
 from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import actor_process, job_environment, restarter
+from raylite.actors.cluster import actor_process, restarter
 from raylite.actors.cluster.handle_cache import HandleCache
 from raylite.actors.cluster.head import asked as asked  # noqa: PLC0414 - most callers also start or find actors
 from raylite.actors.cluster.restarter import Recipe
@@ -57,6 +57,11 @@ def named(prefix: str) -> list[str]:
     found: list[dict[str, str]] = ray.util.list_named_actors(all_namespaces=True)
     names = [one["name"] for one in found if one["namespace"] == NAMESPACE]
     return sorted(name for name in names if name.startswith(prefix))
+
+
+def named_or_restarting(prefix: str) -> list[str]:
+    """As `named`, with the dead actors that may be restarted. Use it to find the actors that must be stopped."""
+    return sorted({*restarter.with_recipe(prefix), *named(prefix)})
 
 
 def kill(handle: Any) -> None:
@@ -201,7 +206,7 @@ class NamedActor(NamedTuple):
     def remote(self, *arguments: object) -> Any:
         """Return the handle of the actor that has the name. Start the actor if there is none. Blocks."""
         while (handle := find(self.name)) is None:
-            options = {**_OPTIONS, **job_environment.actor_options(), **self.options, "name": self.name}
+            options = {**_OPTIONS, **self.options, "name": self.name}
             recipe = Recipe(_prepared(self.kind), options, (actor_process.prepare, self.name, *arguments))
             if self.name == ROUTING:  # it runs the restarter
                 handle = restarter.RAY.create(recipe._replace(options=options | {"max_restarts": -1}))

@@ -5,7 +5,8 @@ When a node runs short of memory, Ray kills every worker that it would restart b
 actor, which no query needs, is therefore restarted by Ray. It runs the `Restarter`, which restarts all others.
 
 The GCS holds a *recipe* for each actor: its class, options and arguments. The key names the actor and its id, and
-deleting the key cancels the restart.
+deleting the key cancels the restart. A process that dies while it starts an actor may leave no recipe. The registry's
+supervision then replaces that actor after a failure, as it does an actor whose recipe names only dead nodes.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
 import cloudpickle
@@ -20,7 +22,7 @@ import ray as _ray
 from ray.exceptions import ActorAlreadyExistsError, RayError
 
 from raylite.actors import log
-from raylite.actors.cluster import ray_private
+from raylite.actors.cluster import job_environment, ray_private
 from raylite.policies.restarts import Cause, cause_of_death
 from raylite.policies.system import NAMESPACE
 
@@ -34,7 +36,7 @@ _SCAN_SECONDS: Final = 0.5
 
 
 class Recipe(NamedTuple):
-    """How to start an actor. `options` includes the actor's name."""
+    """How to start an actor. `options` includes the actor's name, but no `runtime_env`."""
 
     kind: type
     options: dict[str, Any]
@@ -85,8 +87,10 @@ class RayActors:
 
     def create(self, recipe: Recipe) -> Any:
         """See `Actors.create`."""
+        # The `runtime_env` depends on the creating process, and may name a package that Ray has deleted since.
+        options = job_environment.actor_options() | recipe.options
         try:
-            return ray.remote(recipe.kind).options(**recipe.options).remote(*recipe.arguments)
+            return _actor_class(recipe.kind).options(**options).remote(*recipe.arguments)
         except ActorAlreadyExistsError:
             return None
 
@@ -107,6 +111,12 @@ class RayActors:
 RAY: Final[Actors] = RayActors()
 
 
+@lru_cache(maxsize=64)
+def _actor_class(kind: type) -> Any:
+    """Each result of `ray.remote` adds a copy of the class to the GCS, which keeps it while raylite runs."""
+    return ray.remote(kind)
+
+
 def start(recipe: Recipe, actors: Actors = RAY) -> Any:
     """Start an actor that is restarted after a failure. Return None if another actor has the name. Blocks."""
     handle = actors.create(recipe)
@@ -120,6 +130,11 @@ def cancel(name: str, actors: Actors = RAY) -> None:
     """Keep the named actor from being restarted, even if it has died already. Blocks."""
     for key in actors.keys(f"{_PREFIX}{name}/".encode()):
         actors.delete(key)
+
+
+def with_recipe(prefix: str, actors: Actors = RAY) -> set[str]:
+    """Return the names with this prefix that have a recipe. Ray does not list an actor that awaits its restart."""
+    return {_parse(key)[0] for key in actors.keys(f"{_PREFIX}{prefix}".encode())}
 
 
 class Restarter:
@@ -175,20 +190,20 @@ class Restarter:
         successor = self._start(name, recipe) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
         is_wanted = self._actors.delete(key)
-        if (
-            successor is not None and not is_wanted
-        ):  # `cancel` came in between, and may have missed the successor
-            self._actors.kill(successor)
+        if successor is not None and not is_wanted:
+            self._actors.kill(successor)  # `cancel` came in between, and may have missed the successor
         elif cause and is_wanted:
             self._report(name, cause, message)
 
     def _start(self, name: str, recipe: bytes) -> Any:
+        """Give up a recipe that does not work here, such as a gateway's on a node without its packages."""
         try:
-            loaded = cast("Recipe", cloudpickle.loads(recipe))
-        except ImportError as error:  # a gateway needs packages that this node may lack
-            log.note(log.Event("problem", f"{name} cannot be restarted: {error}"))
+            return start(cast("Recipe", cloudpickle.loads(recipe)), self._actors)
+        except RayError:
+            raise
+        except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too
+            log.note(log.Event("problem", f"{name} cannot be restarted: {type(error).__name__}: {error}"))
             return None
-        return start(loaded, self._actors)
 
 
 def _parse(key: bytes) -> tuple[str, str]:
