@@ -124,7 +124,6 @@ def test_ray_restarts_only_the_routing_actor(monkeypatch):
     monkeypatch.setattr(restarter.RayActors, "put", staticmethod(fake.put))
     monkeypatch.setattr(restarter.RayActors, "id_of", str)
     monkeypatch.setattr(ray_actors, "find", fake.follow)
-    monkeypatch.setattr(ray_actors.job_environment, "actor_options", dict)
     for name in ("routing", "follower:0", "follower:0"):
         ray_actors.actor(FakeRay, name, {}).remote()
     assert [one.options["max_restarts"] for one in fake.created] == [-1, 0]
