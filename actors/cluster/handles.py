@@ -29,6 +29,7 @@ from raylite.actors.cluster.ray_actors import (
     keep_spare,
     kill_named,
     named,
+    named_or_restarting,
     on_node,
     set_gauge,
 )
@@ -278,7 +279,7 @@ class RaySurroundings(Calls):
         log.keep(folder, actor)
 
     def leave(self) -> None:
-        """End this actor for good: the one exit that Ray does not restart is taken inside one of its own calls."""
+        """End this actor without a restart. Ray accepts such an exit only inside one of the actor's own calls."""
         ray.get_runtime_context().current_actor.leave.remote()
 
     def exit(self) -> None:
@@ -286,7 +287,7 @@ class RaySurroundings(Calls):
         ray.actor.exit_actor()
 
     def crash(self, error: BaseException) -> None:
-        """End this process at once, with the error in its log; Ray restarts it."""
+        """End this process at once, with the error in its log. The actor is then restarted."""
         log.note(log.Event("end", f"{type(error).__name__}: {error}"))
         log.close(limits.LAST_WORDS_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
@@ -316,7 +317,7 @@ class RayCluster(Calls):
 
     async def hosts(self) -> Sequence[str]:
         """See `Cluster.hosts`."""
-        return await asked(named, HOST_PREFIX)
+        return await asked(named_or_restarting, HOST_PREFIX)
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -343,7 +344,8 @@ class RayCluster(Calls):
 
     async def copies(self) -> Sequence[str]:
         """See `Cluster.copies`."""
-        return [name for kind in ("primary:", "replica:") for name in await asked(named, kind)]
+        kinds = "primary:", "replica:"
+        return [name for kind in kinds for name in await asked(named_or_restarting, kind)]
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         """See `Cluster.whereabouts`."""

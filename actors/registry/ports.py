@@ -53,7 +53,7 @@ class Cluster(Protocol):
         ...
 
     async def hosts(self) -> Sequence[str]:
-        """Return the names of all hosts."""
+        """Return the names of all hosts, including those that await a restart."""
         ...
 
     async def start_primary(
@@ -80,7 +80,7 @@ class Cluster(Protocol):
         ...
 
     async def copies(self) -> Sequence[str]:
-        """Return the names of all dedicated primaries and replicas."""
+        """Return the names of all dedicated primaries and replicas, including those that await a restart."""
         ...
 
     async def whereabouts(self, actor: str) -> Whereabouts:
