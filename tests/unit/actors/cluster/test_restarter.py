@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest import mock
+
 import pytest
 
-from raylite.actors.cluster import ray_actors, restarter
+from raylite.actors.cluster import handles, ray_actors, restarter
 from raylite.actors.cluster.restarter import Recipe, Restarter
 from raylite.policies.restarts import Cause
 
@@ -116,6 +119,37 @@ def test_cancel_during_a_restart_ends_the_successor(ray):
     ray.before_create = lambda: restarter.cancel("primary:shop", ray)
     ray.restarter().scan()
     assert (ray.names, ray.store, ray.reports) == ({}, {}, [])
+
+
+def test_broken_recipe_does_not_hold_up_the_others(ray):
+    restarter.start(SHOP._replace(options={"name": "primary:shop2"}), ray)
+    ray.store[b"recipe/primary:shop/1"] = b"not a pickle"
+    for name in ("primary:shop", "primary:shop2"):
+        ray.die(name, "SYSTEM_ERROR")
+    ray.restarter()
+    assert ([*ray.names], len(ray.store)) == (["primary:shop2"], 1)
+
+
+def test_new_registry_sees_an_actor_that_awaits_its_restart(ray, monkeypatch):
+    """Otherwise the primary of a database that was deleted just before would return, and nothing would stop it."""
+    monkeypatch.setattr(restarter.RayActors, "keys", staticmethod(ray.keys))
+    monkeypatch.setattr(ray_actors, "named", lambda _: [])
+    ray.die("primary:shop", "NODE_DIED")
+    assert asyncio.run(handles.RayCluster(None).copies()) == ["primary:shop"]
+
+
+def test_each_start_chooses_its_environment_and_reuses_the_class(monkeypatch):
+    class Service:
+        pass
+
+    fake, environments = mock.Mock(), [{"runtime_env": {"working_dir": "empty"}}, {}]
+    monkeypatch.setattr(restarter, "ray", fake)
+    monkeypatch.setattr(restarter.job_environment, "actor_options", mock.Mock(side_effect=environments))
+    for _ in environments:
+        restarter.RAY.create(SHOP._replace(kind=Service))
+    fake.remote.assert_called_once_with(Service)
+    used = [call.kwargs for call in fake.remote.return_value.options.call_args_list]
+    assert used == [one | SHOP.options for one in environments]
 
 
 def test_ray_restarts_only_the_routing_actor(monkeypatch):
