@@ -13,6 +13,7 @@ from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.feed_buffer import ChangeBuffer
+from raylite.actors.sqlite.feed_rows import RecordedTable
 from raylite.actors.sqlite.feed_store import FeedStore
 from raylite.actors.sqlite.feed_tables import FeedTables, Rename
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
@@ -45,7 +46,8 @@ class Recorder:
         self._failure: Exception | None = None
         self._transaction = b""
         self._settings = _NO_FEED
-        self._tables: dict[str, tuple[Table, list[int]]] = {}
+        self._tables: dict[str, RecordedTable] = {}
+        self._unread_insert: tuple[RecordedTable, Row, int] | None = None
         self._schema_version: int | None = None
         self._has_hooks = False
 
@@ -67,6 +69,7 @@ class Recorder:
         """Append the pending changes to the feed. After an error, the caller must roll back their statements."""
         if self._failure is not None:
             raise self._failure
+        self._read_insert()
         if self._buffer:
             self._transaction = self._transaction or machine.here.token(TRANSACTION_BYTES)
             self.store.append(self._transaction, self._timed_parts(), self._settings)
@@ -74,7 +77,7 @@ class Recorder:
 
     def discard(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
-        self._failure = None
+        self._failure = self._unread_insert = None
         self._buffer.clear()
 
     def watching(self, sql: str) -> contextlib.AbstractContextManager[None]:
@@ -109,6 +112,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def _watching_schema(self, sql: str) -> Generator[None]:
+        self._read_insert()
         before = self._schema.names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
@@ -140,7 +144,10 @@ class Recorder:
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_hooks = is_on
-        self._tables = {one.name: (one, _real_columns(one)) for one in settings.tables}
+        known = {one.table.sql: one for one in self._tables.values()}
+        self._tables = {
+            one.name: known.get(one.sql) or RecordedTable(one, self._internal) for one in settings.tables
+        }
         self._settings, self._schema_version, self.may_be_on = settings, schema_version, is_on
 
     def _on_row(self, update: apsw.PreUpdate) -> None:
@@ -148,38 +155,28 @@ class Recorder:
         found = self._tables.get(update.table_name)
         if found is None or self._failure is not None or update.database_name != "main":
             return
-        table, reals = found
         try:
+            self._read_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
-            self._buffer.add(RowEntry(_with_reals(old, reals) if old and reals else old, new), table)
+            if old is None and new is not None and found.may_lack_defaults(new):
+                self._unread_insert = found, new, update.rowid_new
+            else:
+                self._buffer.add(RowEntry(old and found.old_row(old), new), found.table)
         except UnicodeDecodeError:
-            self._failure = _invalid_text(table)
+            self._failure = _invalid_text(found.table)
         except Exception as error:  # noqa: BLE001 - raised by `flush`
             self._failure = error
 
+    def _read_insert(self) -> None:
+        """Record the last insert, if its values could not be trusted until the row was stored."""
+        if self._unread_insert is not None:
+            table, row, rowid = self._unread_insert
+            self._buffer.add(RowEntry(None, table.stored_row(row, rowid)), table.table)
+            self._unread_insert = None
+
     def _has_pending(self) -> bool:
         """SQLite's commit hook. Returning True rolls the transaction back."""
-        return bool(self._buffer) or self._failure is not None
-
-
-def _real_columns(table: Table) -> list[int]:
-    """Return the columns with REAL affinity. For a row that predates one, the hook reports its default as written."""
-    if "DEFAULT" not in table.sql.upper():
-        return []
-    return [
-        index
-        for index, declared in enumerate(map(str.upper, table.types))
-        if any(part in declared for part in ("REAL", "FLOA", "DOUB"))
-        and not any(part in declared for part in ("INT", "CHAR", "CLOB", "TEXT", "BLOB"))
-    ]
-
-
-def _with_reals(row: Row, reals: list[int]) -> Row:
-    values = list(row)
-    for index in reals:
-        if isinstance(value := values[index], int):
-            values[index] = float(value)
-    return tuple(values)
+        return bool(self._buffer) or self._failure is not None or self._unread_insert is not None
 
 
 def _invalid_text(table: Table) -> NotAllowed:

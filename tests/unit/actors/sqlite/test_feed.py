@@ -303,6 +303,26 @@ def test_schema_changes_let_a_consumer_rebuild_the_table(db):
     assert (db.info().tables, db.info().absent) == (("T",), ("u",))
 
 
+@pytest.mark.parametrize("options", ["", "WITHOUT ROWID"])
+def test_copied_row_that_predates_a_column_has_its_default(db, options):
+    db.script(f"""
+        CREATE TABLE old (a UNIQUE, id TEXT, PRIMARY KEY (id COLLATE NOCASE)) {options};
+        INSERT INTO old VALUES (1, 'a'), (2, 'b');
+        ALTER TABLE old ADD price REAL DEFAULT 7; ALTER TABLE old ADD note;
+        INSERT INTO old VALUES (3, 'c', NULL, NULL);
+        CREATE TABLE new (a UNIQUE, id TEXT, price REAL DEFAULT 7, note, PRIMARY KEY (id COLLATE NOCASE)) {options}
+    """)
+    db.alter(enable=("new",))
+    mirror, copy = db.mirror(), "INSERT INTO new SELECT * FROM old"
+    with pytest.raises(StatementError):
+        db.run(copy, "SELECT nothing")
+    db.run(copy)
+    assert [one.new["price"] for one in db.changes()] == [7.0, 7.0, None]
+    db.run("REPLACE INTO new VALUES (4, 'd', NULL, NULL), (4, 'e', NULL, NULL), (5, 'E', NULL, NULL)")
+    db.run("DELETE FROM old WHERE a = 3", "DELETE FROM new", copy, "ALTER TABLE new RENAME TO newer")
+    db.check(mirror)
+
+
 def test_migration_that_rebuilds_a_table_does_not_end_its_feed(db):
     db.run("INSERT INTO t VALUES (1, 1)")
     db.run(
@@ -509,7 +529,8 @@ def test_sql_over_http_is_recorded_but_cannot_read_or_configure_the_feed(db):
     read = f"SELECT body FROM {CHANGES_TABLE}"
     db.run(read)
     db.run("INSERT INTO t (id) VALUES (1)", "CREATE VIEW peek AS " + read, dialect=Dialect.D1)
-    for sql in (read, "SELECT * FROM peek"):
+    db.run("CREATE TABLE copy (settings TEXT)")
+    for sql in (read, "SELECT * FROM peek", f"INSERT INTO copy SELECT * FROM {SETTINGS_TABLE}"):
         with pytest.raises(NotAllowed, match="over HTTP"):
             db.run(sql, dialect=Dialect.D1)
     with pytest.raises(StatementError, match="syntax"):
