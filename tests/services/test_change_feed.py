@@ -37,6 +37,13 @@ def db(system):
     return database
 
 
+def current_session(db):
+    """Return a session whose next read can use a replica, but only one that has caught up."""
+    session = db.with_session("first-primary")
+    session.execute("SELECT 1")
+    return session
+
+
 def items(source, after=None):
     return [change.new["item"] for change in source.changes(after, follow=False)]
 
@@ -53,7 +60,7 @@ def test_plain_loop_gets_the_inserts_and_then_waits_for_more(db):
             break
     assert [one.op for one in seen] == ["insert", "insert", "insert", "delete"]
     assert (seen[0].table, seen[0].old, seen[0].new) == ("orders", None, {"id": 1, "item": "a"})
-    assert [*db.with_session().changes(after=seen[1].cursor, idle_timeout=0.01)] == seen[2:]
+    assert [*current_session(db).changes(after=seen[1].cursor, idle_timeout=0.01)] == seen[2:]
     assert pickle.loads(pickle.dumps(seen)) == seen
 
 
@@ -151,7 +158,7 @@ def test_restore_rejects_later_cursors_although_their_positions_are_reused(db):
     db.execute(INSERT, ["c"])
     assert db.change_feed().cursor.split("-")[1] == lost.split("-")[1]
     with pytest.raises(raylite.ChangeCursorError, match=r"restore.*new snapshot"):
-        items(db.with_session(), lost)
+        items(current_session(db), lost)
     assert items(db, kept) == ["c"]
 
 
