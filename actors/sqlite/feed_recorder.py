@@ -95,12 +95,15 @@ class Recorder:
             return
         if before is None:
             self.store.create()
+        transaction = machine.here.token(TRANSACTION_BYTES)
+        # Trim first, because a database at its size limit has no room for another row.
+        self.store.append(transaction, [], settings, limits.DATABASE_BYTES)
         self.store.write_settings(settings)
         for gap in gaps:
             self._buffer.add(gap)
         # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
         parts = self._buffer.parts() if gaps else [(b"", False)]
-        self.store.append(machine.here.token(TRANSACTION_BYTES), parts, settings, limits.DATABASE_BYTES)
+        self.store.append(transaction, parts, settings, limits.DATABASE_BYTES)
         self._buffer.clear()
 
     def _timed_parts(self) -> Iterator[tuple[bytes, bool]]:

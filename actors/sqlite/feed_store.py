@@ -41,12 +41,12 @@ _ENDS: Final = private(f"""
 """)
 _APPEND: Final = private(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
 _NEXT_ANCHOR: Final = private(f"""
-    SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < (
+    SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
             txn = ?1 OR position > ?2 OR (position - length(body) - {ROW_OVERHEAD_BYTES} >= ?3 AND time_us > ?4)
         )
-    ) ORDER BY position DESC LIMIT 1
+    ), 1e19) ORDER BY position DESC LIMIT 1
 """)
 _SLACK_SHARE: Final = 16
 _SLACK_SECONDS: Final = 60.0

@@ -405,6 +405,19 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
     assert (db.run("SELECT id FROM t")[0].rows, db.summary()) == ([(9,)], "insert:9;")
 
 
+def test_feed_of_a_full_database_can_be_trimmed(db):
+    db.run("INSERT INTO t VALUES (1, 0)")
+    db.engine._internal.once(f"PRAGMA max_page_count={db.engine.page_count + 2}")
+    with pytest.raises(StorageFull):  # noqa: PT012
+        while True:
+            db.run("UPDATE t SET a = x'00'")
+    cursor = db.info().cursor
+    db.alter(keep_bytes=0)
+    db.alter(keep_bytes=1000)
+    db.run("DELETE FROM t")
+    assert db.summary(cursor) == "delete:1;"
+
+
 def test_cancellation_stops_a_long_flush(db, monkeypatch):
     parts = ChangeBuffer.parts
 
