@@ -263,7 +263,7 @@ def start_system(
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
     if nodes.recall() is None:  # an earlier start was cut, perhaps that of another directory's system
-        for left_over in (*ray_actors.named("follower:"), REGISTRY, ROUTING):
+        for left_over in (*ray_actors.named_or_restarting("follower:"), REGISTRY, ROUTING):
             ray_actors.kill_named(left_over)
     directory.await_journals()
     there, held = disks_of(directory, virtual)
@@ -295,7 +295,7 @@ def start_system(
             recovery.take_over(record, address)
         members = _join_registry(others, directory, record, settings, sites, started)
     _found_registry(record, members, started)
-    plan = RegistryPlan(record, members, sites, settings, goal)
+    plan = RegistryPlan(record, members, sites, settings, goal, members, survey.next_number(held, sites))
     nodes.remember(plan)
     _wait_until_open(plan, patience + 2 * extra_takeover_seconds(settings.config))
     ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
