@@ -408,9 +408,9 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
 def test_feed_of_a_full_database_can_be_trimmed(db):
     db.run("INSERT INTO t VALUES (1, 0)")
     db.engine._internal.once(f"PRAGMA max_page_count={db.engine.page_count + 2}")
-    with pytest.raises(StorageFull):  # noqa: PT012
-        while True:
-            db.run("UPDATE t SET a = x'00'")
+    for write in (lambda: db.run("UPDATE t SET a = 1"), lambda: db.alter(keep_seconds=3600)):
+        with pytest.raises(StorageFull):
+            [write() for _ in range(1000)]
     cursor = db.info().cursor
     db.alter(keep_bytes=0)
     db.alter(keep_bytes=1000)
