@@ -37,6 +37,7 @@ class VectorEngine(TableEngine):
         self._points.is_schema_checked = False
         problem, row_id = None, self._connection.last_insert_rowid()
         try:
+            self._feed.refresh()  # this step could repeat the schema version of a migration that was rolled back
             self._internal.once(BEGIN)
             with self.vectors.trusted():
                 has_worked, is_used = self._indexer.step(), self._indexer.has_catalog()
