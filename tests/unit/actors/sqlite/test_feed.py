@@ -35,6 +35,7 @@ from raylite.policies.feed import ALTER_FEED, CHANGES_TABLE, SETTINGS_TABLE, Alt
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
 from raylite.policies.table_load import STAGING_COLUMNS, Chunk, Staged, TableLoad
 from raylite.policies.transfer import Kind
+from raylite.policies.vectors import CREATE_REQUESTS
 from raylite.router.client.feed import AsyncChanges, feed_info
 from raylite.router.client.feed_snapshot import take_snapshot
 from raylite.router.client.results import Asked
@@ -321,6 +322,15 @@ def test_copied_row_that_predates_a_column_has_its_default(db, options):
     db.run("REPLACE INTO new VALUES (4, 'd', NULL, NULL), (4, 'e', NULL, NULL), (5, 'E', NULL, NULL)")
     db.run("DELETE FROM old WHERE a = 3", "DELETE FROM new", copy, "ALTER TABLE new RENAME TO newer")
     db.check(mirror)
+
+
+def test_vector_indexer_does_not_revive_a_definition_that_was_rolled_back(db):
+    db.run(CREATE_REQUESTS)  # the indexer drops this table, which is one schema change
+    with pytest.raises(StatementError):
+        db.run("ALTER TABLE t RENAME TO u", "SELECT nothing")
+    assert db.engine.index_vectors(SECONDS, None).error is None
+    db.run("INSERT INTO t VALUES (1, 1)")
+    assert db.summary() == "insert:1;"
 
 
 def test_migration_that_rebuilds_a_table_does_not_end_its_feed(db):
