@@ -31,10 +31,7 @@ def connect(path: str, flags: int, *, guest: bool = False, statements: int = STA
         statements: The size of the statement cache.
     """
     made = apsw.Connection(path, flags, statementcachesize=statements)
-    if _REGEXP is not None:
-        made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
-        made.load_extension(str(_REGEXP))
-        made.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
+    load_regexp(made)
     vec1.load_restricted(made)
     connection: Connection = made
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
@@ -46,6 +43,14 @@ def connect(path: str, flags: int, *, guest: bool = False, statements: int = STA
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM's own
     connection.set_busy_timeout(0 if guest else int(limits.BUSY_SECONDS * 1000))
     return connection
+
+
+def load_regexp(connection: apsw.Connection) -> None:
+    """Load the REGEXP extension, if APSW has it."""
+    if _REGEXP is not None:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
+        connection.load_extension(str(_REGEXP))
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
 def heap_limit_bytes() -> int:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import struct
 from array import array
-from contextlib import closing
-from functools import partial
+from contextlib import closing, suppress
+from functools import cache, partial
 from typing import Final, NoReturn
 
 import apsw
+import msgspec
 from apsw import sqlite_extra
 
 from raylite.policies import limits
@@ -24,6 +25,10 @@ _REFUSED: Final = {
     "vec1_train": "Training cannot be interrupted. Use `create_vector_index`, which trains in the client.",
     "vec1_config": "The setting would affect other clients. Pass `effort` to `vector_search` instead.",
 }
+_SCALARS: Final = {
+    "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
+}  # fmt: skip
+"""The functions that a CHECK constraint can call, with their numbers of arguments."""
 _HEADER: Final = struct.Struct(">6I")
 """The version, flags, dimensions, codebooks, buckets and metric of a model."""
 _VERSION: Final = 4
@@ -49,9 +54,49 @@ def load_restricted(connection: apsw.Connection) -> None:
         return
     load(connection)
     connection.create_module("vec1cat", None)
+    _add_from_json(connection)
     for name in _REFUSED:
         for arguments in (1, 2):
             connection.create_scalar_function(name, partial(_refuse, name), arguments)
+
+
+def add_scalars(connection: apsw.Connection) -> None:
+    """Give the scalar functions to a connection that must not have the extension, such as one to an untrusted file."""
+    if PATH is None:
+        return
+
+    @cache
+    def scratch() -> apsw.Connection:
+        made = apsw.Connection(":memory:")
+        load(made)
+        return made
+
+    def call(sql: str, *values: apsw.SQLiteValue) -> apsw.SQLiteValue:
+        result: apsw.SQLiteValue = scratch().execute(sql, values).get
+        return result
+
+    for name, count in _SCALARS.items():
+        sql = f"SELECT {name}({', '.join('?' * count)})"
+        connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)
+    _add_from_json(connection)
+
+
+def _add_from_json(connection: apsw.Connection) -> None:
+    """vec1's own function reports malformed JSON as a lack of memory, and parses a constant again for each row."""
+    flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
+    connection.create_scalar_function("vec1_from_json", _from_json, 1, flags=flags)
+
+
+def _from_json(text: apsw.SQLiteValue) -> bytes | None:
+    if text is None:
+        return None
+    if isinstance(text, str):
+        if len(text) > limits.SQL_BYTES:  # Python's objects do not count towards SQLite's heap limit
+            raise apsw.SQLError(f"vec1_from_json: the text has more than {limits.SQL_BYTES:,} characters")
+        with suppress(msgspec.DecodeError):
+            if numbers := msgspec.json.decode(text, type=list[float]):
+                return array("f", numbers).tobytes()
+    raise apsw.SQLError("vec1_from_json: the argument must be text with a JSON array of one or more numbers")
 
 
 def _refuse(name: str, *_: object) -> NoReturn:

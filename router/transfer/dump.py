@@ -19,7 +19,7 @@ import msgspec
 
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.errors import translate
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.file_functions import add_file_functions
 from raylite.actors.sqlite.vector_files import take_indexes
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.query import Value
@@ -91,9 +91,10 @@ def dump(
         Interrupted: `should_stop` returned True.
     """
     # A read-only connection would not evaluate CHECK constraints.
-    connection = viewed(apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE))
+    opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = viewed(opened)
     try:
-        add_functions(connection)
+        add_file_functions(opened)
         connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
         indexes = take_indexes(connection) or []
         yield from _statements(connection, selection)

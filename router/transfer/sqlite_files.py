@@ -9,7 +9,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.file_functions import add_file_functions
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.sqlite.sqlite_file import IMPORT_INTACT
 from raylite.actors.sqlite.vector_files import reduce_indexes
@@ -51,10 +51,11 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
 
 def make_portable(path: Path, stop: Stop) -> None:
     """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
-    connection = viewed(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE))
+    opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = viewed(opened)
     try:
         connection.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
-        add_functions(connection)
+        add_file_functions(opened)
         if reduce_indexes(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
             with beside(path) as compact:
@@ -83,7 +84,7 @@ def _rebuild(path: Path, target: Path, stop: Stop) -> None:
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         source.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
         view = viewed(source)
-        add_functions(view)
+        add_file_functions(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
         view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
     except apsw.InterruptError as error:
