@@ -10,7 +10,7 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.connection import overwrite
 from raylite.actors.sqlite.feed_store import remove_feed
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.file_functions import add_file_functions
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.sqlite.vector_files import check_definitions, reduce_indexes
 from raylite.actors.storage.spool import translated
@@ -70,7 +70,7 @@ def _examine(load: Load, source: apsw.Connection) -> None:
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     source.set_progress_handler(check, _PROGRESS_STEPS)
-    add_functions(viewed(source))
+    add_file_functions(source)
     try:
         _judge(viewed(source))
         remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
