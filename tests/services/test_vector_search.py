@@ -137,6 +137,30 @@ def test_export_works_in_plain_sqlite_and_its_import_builds_the_index(indexed, t
     assert names == [("_raylite_vector_requests",)]
 
 
+@pytest.mark.parametrize("name", ["checked.sql", "checked.db"])
+def test_constraints_that_call_extensions_survive_export_and_import(indexed, tmp_path, name):
+    source, target = (raylite.connect(name.replace(".", one), create=True) for one in ("-from-", "-to-"))
+    source.exec(
+        "CREATE TABLE t (name CHECK (name REGEXP '^a'), e CHECK (vec1_l2_distance(e, vec1_from_json('[0]')) < 2));"
+        "INSERT INTO t VALUES ('ada', vec1_from_json('[1]'))"
+    )
+    source.create_vector_index("t", "e")
+    source.export(tmp_path / name)
+    target.import_file(tmp_path / name)
+    assert target.execute("SELECT name, vec1_to_json(e) FROM t").rows == [("ada", "[1]")]
+    with pytest.raises(raylite.ConstraintError):
+        target.execute("UPDATE t SET e = vec1_from_json('[2]')")
+
+
+@pytest.mark.parametrize("text", ["", "[1,", "5", 5, "[]", "[null]", "[[1]]"])
+def test_malformed_json_vector_is_a_statement_error_that_keeps_the_transaction(small, text):
+    with small.transaction() as tx:
+        tx.execute("UPDATE docs SET kind = kind")
+        with pytest.raises(raylite.StatementError, match="JSON array"):
+            tx.execute("SELECT vec1_from_json(?) FROM docs", [text])
+        assert tx.execute("SELECT vec1_from_json('[1, -2.5e0]')").rows == [(np.float32([1, -2.5]).tobytes(),)]
+
+
 def test_index_of_an_empty_table_is_trained_once_the_table_has_grown(indexed):
     async def main():
         db = await raylite.connect_async("growing", create=True)
