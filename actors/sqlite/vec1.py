@@ -87,7 +87,8 @@ def _add_from_json(connection: apsw.Connection) -> None:
     connection.create_scalar_function("vec1_from_json", _from_json, 1, flags=flags)
 
 
-def _from_json(text: apsw.SQLiteValue) -> bytes | None:
+def _from_json(*values: apsw.SQLiteValue) -> bytes | None:
+    (text,) = values
     if text is None:
         return None
     if isinstance(text, str):
