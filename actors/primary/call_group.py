@@ -130,17 +130,14 @@ class CallGroup:
 
     def _commit(self) -> None:
         runs, file = self._runs, self._file
-        writers = [number for number, (_, _, execution) in enumerate(runs) if execution.wrote]
+        has_written = any(execution.wrote for _, _, execution in runs)
         if self._is_interrupted or not runs:
             return
-        if (
-            writers
-            and not file.engine.is_open
-            and not self._replay([one[1] for one in runs[: writers[-1] + 1]])
-        ):
+        # Calls that wrote nothing are replayed too. They may have read a value of `random()` that is now gone.
+        if has_written and not file.engine.is_open and not self._replay([one[1] for one in runs]):
             self.apart += [request for request, _, _ in runs]
             return
-        commit = self._query(Mode.COMMIT, (Statement("COMMIT"),), 1) if writers else None
+        commit = self._query(Mode.COMMIT, (Statement("COMMIT"),), 1) if has_written else None
         ran = file.commit_calls(commit, [one[1].call for one in runs], [_for_retries(one[2]) for one in runs])
         if ran.execution.error is None:
             for request, _, execution in runs:

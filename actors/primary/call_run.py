@@ -70,7 +70,7 @@ class CallRun:
         is_interrupted: Returns whether the primary is stopping.
 
     Attributes:
-        steps: The first queries and their outcomes, for a replay. See `run`.
+        steps: The first queries and their outcomes, for a replay, except one that ended the transaction. See `run`.
         keeps: Whether the call's savepoint was released rather than rolled back.
     """
 
@@ -166,7 +166,7 @@ class CallRun:
             step=1, recalls=step.recalls,
         )  # fmt: skip
         execution = self._file.step(query, self._refusal)
-        if now < self._record_until:
+        if now < self._record_until and self._file.engine.is_open:
             self.steps.append((query, execution))
         if (error := execution.error) is None:
             self._wrote = self._wrote or execution.wrote

@@ -99,6 +99,19 @@ def test_function_runs_again_if_its_replayed_sql_gives_other_rows():
     used(use)
 
 
+def test_call_that_only_reads_never_returns_a_value_that_a_replay_changed():
+    async def use(system, driver):
+        database = await warm(driver)
+        _, seen, _ = await together(
+            database.call(run_sql, "INSERT INTO increments VALUES (random(), 0)"),
+            database.call(run_sql, "SELECT n FROM increments"),
+            database.call(increment, 1, "abort"),
+        )
+        assert (await database.execute("SELECT n FROM increments")).rows == seen
+
+    used(use)
+
+
 def test_deferred_keys_and_pragmas_apply_to_each_call_separately():
     async def use(system, driver):
         database = await warm(driver)
