@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+from random import getrandbits, randint
 
 import psutil
 import pytest
@@ -198,6 +199,19 @@ def test_each_call_sees_the_current_globals_and_closure_of_the_caller(db, monkey
     monkeypatch.setitem(globals(), "FEE", 3)
     monkeypatch.setitem(globals(), "SEEN", [0])
     assert db.call(work) == (6, [0, 3])
+
+
+def test_attribute_that_a_function_adds_to_a_class_does_not_reach_the_next_call(db):
+    def work(tx, receipt):
+        Receipt.uses = getattr(Receipt, "uses", 0) + 1
+        return Receipt.uses, isinstance(receipt, Receipt), receipt.kind is Kind.DEBIT, receipt.fee()
+
+    assert [db.call(work, Receipt(Kind.DEBIT, 0)) for _ in range(3)] == [(1, True, True, FEE)] * 3
+
+
+@pytest.mark.parametrize("draw", [lambda tx: randint(0, 1 << 64), lambda tx: getrandbits(64)])
+def test_functions_imported_from_random_give_new_numbers_in_each_call(db, draw):
+    assert db.call(draw) != db.call(draw)
 
 
 def test_output_is_printed_by_the_caller_within_a_limit(db, capsys):

@@ -8,7 +8,7 @@ import threading
 import uuid
 from collections.abc import Callable
 from functools import lru_cache
-from types import FunctionType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -26,6 +26,8 @@ _registry_lock: Final = threading.Lock()
 _sent_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _sent_classes: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
 _received_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_initial_names: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
+"""The attributes that each received class had before the pickle filled it."""
 
 
 def dump_request(value: object, *, with_own_code: bool) -> bytes:
@@ -55,6 +57,8 @@ class _RequestPickler(cloudpickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, Router):
             raise NotAllowed(*CONNECTING_IN_FUNCTION)
+        if isinstance(value, MethodType | BuiltinMethodType):
+            return _reduce_method(value)
         if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _CACHE_WRAPPER):
             return NotImplemented
         module = value if isinstance(value, ModuleType) else module_of(value)
@@ -100,8 +104,23 @@ class _ResponsePickler(cloudpickle.Pickler):
         return super().reducer_override(value)
 
 
+def _reduce_method(method: Any) -> Any:
+    """Name a method that an installed module offers as a function, such as `random.randint`.
+
+    A copy would include the state of the caller's generator, and so give the same numbers in every call.
+    """
+    owner, name = method.__self__, getattr(method, "__name__", "")
+    module = None if isinstance(owner, ModuleType) else module_of(type(owner))
+    if module is not None and vars(module).get(name) is method and not is_own(module):
+        return getattr, (module, name)
+    return NotImplemented
+
+
 def _received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
     created = create(*arguments)
+    # cloudpickle returns the class of an earlier call if that still exists, with whatever the call added to it.
+    for name in vars(created).keys() - _initial_names.setdefault(created, frozenset(vars(created))):
+        type.__delattr__(created, name)
     _received_tokens[created] = token
     return created
 
