@@ -47,7 +47,7 @@ def drain_node(
         Unavailable: raylite's registry did not respond. The drain may have started.
 
     Example:
-        ```py
+        ```python
         raylite.drain_node("10.0.3.17", timeout=120)
         ```
     """
@@ -77,7 +77,7 @@ def undrain_node(node: str) -> None:
         Unavailable: raylite's registry did not respond.
 
     Example:
-        ```py
+        ```python
         raylite.undrain_node("10.0.3.17")
         ```
     """

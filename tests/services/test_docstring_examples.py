@@ -28,6 +28,7 @@ CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, qty INTEGER);
 INSERT INTO orders VALUES (1, 'ada', 3), (2, 'grace', 5);
 """
 NEED_RAY = ("raylite.init", "raylite.query_all", "raylite.read_sql", "raylite.write_dataset")
+NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
 """These examples would start Ray, so they are only compiled."""
 EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)
 
