@@ -110,7 +110,11 @@ def test_an_exports_link_gives_its_file_again_and_again_for_an_hour(
 
     async def case(client: Client) -> None:
         await query(client, ROWS)
-        state = await exported(client)
+        async with asyncio.timeout(
+            WAIT_SECONDS
+        ):  # a busy machine can miss so short a poll, which aborts the export
+            while "result" not in (state := await exported(client)):
+                pass
         assert state["result"]["filename"] == "shop.sql"
         link = path_of(state["result"]["signed_url"])
         first = await client.send("GET", link)
