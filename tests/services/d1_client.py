@@ -167,7 +167,8 @@ async def exchange(application: ASGIApp, scope: Message, parts: AsyncIterator[by
 
     async def send(message: Message) -> None:
         sent.append(message)
-        if message["type"] == "http.response.body" and not message.get("more_body", False):
+        is_endless = any(value.startswith(b"text/event-stream") for _, value in sent[0]["headers"])
+        if is_endless or (message["type"] == "http.response.body" and not message.get("more_body", False)):
             ended.set()
 
     await application(scope, receive, send)

@@ -29,6 +29,7 @@ READS = {
     ("GET", D1), ("GET", SHOP), ("POST", f"{SHOP}/export"), ("GET", f"{SHOP}/time_travel/bookmark"), ("POST", GRAPHQL),
     ("POST", f"{SHOP}/query"), ("POST", f"{SHOP}/raw"), ("POST", "/d1/shop"), ("POST", "/d1/shop/query"),
     ("POST", "/query"), ("POST", "/execute"), ("POST", "/dump"),
+    ("GET", f"{SHOP}/watch"), ("POST", f"{SHOP}/watch"), ("GET", f"{SHOP}/changes"),
 }  # fmt: skip
 HOURS = {"datetimeHour_geq": "2026-01-01T00:00:00Z", "datetimeHour_leq": "2026-01-02T00:00:00Z"}
 BODY = {"query": "d1QueriesAdaptiveGroups", "variables": {"filter": {"AND": [{"databaseId": UUID, **HOURS}]}}}
