@@ -136,7 +136,7 @@ class Watchers:
                 raise Overloaded(what, limit, "Close some of them, or spread them over more replicas.")
 
     async def _run_first(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
-        """Run a client's first poll at once and alone, so that its result is as fresh as that of any other read."""
+        """Run a client's first poll at once and alone, so that its result is as fresh as any other read's."""
         answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
         if isinstance(answer, Failure):
             return answer

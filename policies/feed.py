@@ -23,7 +23,7 @@ ALTER_FEED: Final = "ALTER CHANGE FEED ?"
 
 TRANSACTION_BYTES: Final = 8
 ROW_OVERHEAD_BYTES: Final = 32
-"""A row's position is that of the previous row, plus this number, plus the size of the row's body."""
+"""A row's position is the previous row's position, plus this number, plus the size of the row's body."""
 WHOLE_RECORD: Final = 0xFFFFFFFF
 """The `count` of a cursor that follows all changes of its record."""
 
@@ -98,7 +98,7 @@ Entry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
 
 
 class Cursor(msgspec.Struct, frozen=True):
-    """A place in the feed. Within one history, the text of a later cursor sorts after that of an earlier one.
+    """A place in the feed. Within one history, a later cursor's text sorts after an earlier one's.
 
     Attributes:
         history: Identifies the database, as in its bookmarks.

@@ -1,6 +1,6 @@
 """Chooses the `runtime_env` of raylite's actors, which outlive the Ray job that starts them (docs/guides/ray.md).
 
-Ray merges the job's `runtime_env` into that of each actor. An actor can replace a field but cannot remove one, so an
+Ray merges the job's `runtime_env` into each actor's own. An actor can replace a field but cannot remove one, so an
 empty package takes the place of the job's files. Environment variables stay, and may hold cold storage's credentials.
 """
 

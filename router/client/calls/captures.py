@@ -27,7 +27,7 @@ _OBJECTS: Final = 250
 _IMMUTABLE: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
 ) | {re.Pattern, logging.Logger}
-"""Types whose pickle cannot change. That of a logger has only its name."""
+"""Types whose pickle cannot change. A logger's pickle has only its name."""
 _COLLECTIONS: Final = frozenset((tuple, list, set, frozenset))
 _GLOBAL_OPERATIONS: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
 _UNBOUND: Final = object()
