@@ -242,6 +242,8 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
         shop.start([former])
         await asyncio.sleep(2 * limits.FORMER_SECONDS)
         assert "data loss" in await shop.problems(former)
+        # The simulated survey finds only running followers, so the registry learns of this one at its next survey.
+        await asyncio.sleep(limits.SPARE_SECONDS)
         await shop.resolve()
         assert shop.saved_rows() == list(range(1, 12))
         assert not await shop.problems(former)
