@@ -13,6 +13,7 @@ from raylite.actors.calls.process import POLL_SECONDS, Child, describe_exit
 from raylite.actors.calls.protocol import FROM_PROCESS, Channel
 from raylite.actors.machine import boottime, describe_cause
 from raylite.policies import limits
+from raylite.policies.calls import Call
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, Unreachable
 
@@ -27,12 +28,14 @@ class FunctionProcess:
 
     Attributes:
         is_closed: Whether the process was killed.
+        started: A call that the process has started by itself, and that no `CallRun` serves yet.
         resident_bytes: Its memory at the time `measured_at`.
     """
 
     def __init__(self, child: Child) -> None:
         self.child, self.channel = child, Channel(child, FROM_PROCESS)
         self.is_closed = False
+        self.started: Call | None = None
         self.resident_bytes, self.measured_at = 0, 0.0
 
     def close(self) -> int | None:

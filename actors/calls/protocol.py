@@ -2,6 +2,9 @@
 
 The process sends `Ready` once. For each `Invoke` it then sends any number of `Step` and `Printed`, and one `Finished`.
 The primary responds to a `Step` with an `Answer` or a `Failure`. Pickles are opaque bytes to the primary.
+
+An `Invoke` that arrives just before an `Answer` offers the next call. The process starts that call without a further
+message if `Finished.continues` says so, which saves one round trip for each call of a group.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from raylite.policies.query import Answer, Failure, Mode, Statement
 
 M = TypeVar("M")
 _HEADER: Final = struct.Struct("<Q")
+QUICK_SECONDS: Final = 0.005
+"""A function that returns within this time cannot have touched much memory, or made its group slow."""
 
 
 class Setup(msgspec.Struct, frozen=True):
@@ -70,6 +75,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
         is_last: Whether the process must not run another function, because this one left a thread behind.
+        continues: Whether the process starts the call that was offered to it.
     """
 
     pickled: bytes
@@ -78,6 +84,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     failure: tuple[str, str, str] | None = None
     is_out_of_memory: bool = False
     is_last: bool = False
+    continues: bool = False
 
 
 ToProcess = Invoke | Answer | Failure
@@ -109,11 +116,13 @@ class Channel(Generic[M]):
         self._pipe, self._decoder = pipe, decoder
         self._received = bytearray()
 
-    def send(self, message: ToProcess | FromProcess, check: Callable[[], None] | None = None) -> None:
-        """Send a message."""
-        data = bytearray(_HEADER.size)
-        _ENCODER.encode_into(message, data, _HEADER.size)
-        _HEADER.pack_into(data, 0, len(data) - _HEADER.size)
+    def send(self, *messages: ToProcess | FromProcess, check: Callable[[], None] | None = None) -> None:
+        """Send messages together, so that the other process wakes once."""
+        data = bytearray()
+        for message in messages:
+            start = len(data)
+            _ENCODER.encode_into(message, data, start + _HEADER.size)
+            _HEADER.pack_into(data, start, len(data) - start - _HEADER.size)
         sent = self._pipe.send(data)
         while sent < len(data):
             if check is not None:

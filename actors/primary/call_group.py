@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.calls.pool import FunctionProcess
+from raylite.actors.calls.protocol import QUICK_SECONDS
 from raylite.actors.machine import boottime
 from raylite.actors.primary.call_run import TRANSACTION, CallRun, CallSite, Evicted
 from raylite.actors.primary.file import PrimaryFile, Ran
@@ -80,19 +81,40 @@ class CallGroup:
                 now = boottime()
                 evict_at = min(evict_at, now + limits.CALL_SHARE_SECONDS, (now + request.start_by) / 2)
                 has_room = held_bytes < limits.TOGETHER_BYTES and now + limits.SLOW_SECONDS < evict_at
-                request = self._next(now) if has_room else None
+                is_open = has_room and now < self._open_until
+                request = self._next() if is_open or self.process.started is not None else None
             self._commit()
         finally:
+            self._stop_unserved()
             self._file.engine.roll_back()
 
-    def _next(self, now: float) -> WriteRequest | None:
+    def _next(self) -> WriteRequest | None:
         is_lost = self._runs and not self._file.engine.is_open
-        if is_lost or now >= self._open_until or self.process.is_closed or self._is_interrupted:
+        if is_lost or self.process.is_closed or self._is_interrupted:
             return None
         try:
             return self._later.popleft()
         except IndexError:
             return None
+
+    def _following(self) -> Call | None:
+        """Return the next call if it is almost certain to run after a quick function, so that it can be offered."""
+        horizon = boottime() + 2 * QUICK_SECONDS
+        try:
+            request = self._later[0]
+        except IndexError:
+            return None
+        call = request.query
+        assert isinstance(call, Call), "the writer groups calls only with calls"
+        is_in_time = horizon < min(self._open_until, request.start_by - limits.SLOW_SECONDS)
+        is_new = not call.repeated and call.number not in cancelled_queries and self._file.known(call) is None
+        return call if is_in_time and is_new else None
+
+    def _stop_unserved(self) -> None:
+        """End the process if it has started a call that will not run now. That function has run no SQL."""
+        if self.process.started is not None:
+            self.process.started = None
+            self.process.close()
 
     def _run_call(self, request: WriteRequest, evict_at: float) -> int:
         """Run one call, and return the size of its result."""
@@ -107,11 +129,13 @@ class CallGroup:
         if ran is None and not file.engine.is_open and (error := self._begin()) is not None:
             ran = file.skip(error)
         if ran is not None:
+            self._stop_unserved()
             self.finished.append((request, ran))
             return 0
         run = CallRun(call, self._site, file, self.process, self._refusal, lambda: self._is_interrupted)
         try:
-            execution = run.run(request.start_by, evict_at, self._open_until if self._is_shared else 0.0)
+            record_until = self._open_until if self._is_shared else 0.0
+            execution = run.run(request.start_by, evict_at, record_until, self._following())
         except Evicted:
             self.apart.append(request)
             return 0

@@ -10,7 +10,7 @@ import apsw
 
 from raylite.actors.calls.pool import FunctionPool, FunctionProcess
 from raylite.actors.calls.process import POLL_SECONDS, describe_exit
-from raylite.actors.calls.protocol import Finished, Invoke, Printed, Step
+from raylite.actors.calls.protocol import QUICK_SECONDS, Finished, Invoke, Printed, Step
 from raylite.actors.machine import boottime
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.sqlite.cancellation import cancelled_queries
@@ -95,13 +95,14 @@ class CallRun:
         self._sql_ms = 0.0
         self._changes = self._rows_read = self._rows_written = 0
 
-    def run(self, deadline: float, evict_at: float, record_until: float) -> Execution:
+    def run(self, deadline: float, evict_at: float, record_until: float, following: Call | None) -> Execution:
         """Run the function, and return the outcome that it has if the transaction commits.
 
         Args:
             deadline: When the call times out.
             evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
             record_until: Until when queries are added to `steps`.
+            following: The next call of the group, which is offered to the process.
         """
         self._started_at, self._evict_at, self._record_until = boottime(), evict_at, record_until
         self._ends_at = min(deadline, self._started_at + self._site.config.transaction_seconds)
@@ -109,7 +110,7 @@ class CallRun:
         try:
             engine.begin_call(self.call)
             try:
-                pickled, error = self._conclude(self._converse())
+                pickled, error = self._conclude(self._converse(following))
             finally:
                 engine.end_call(keep=self.keeps)
         except Error as raised:
@@ -121,26 +122,27 @@ class CallRun:
         )  # fmt: skip
         return Execution([Returned(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
 
-    def _converse(self) -> Finished:
+    def _converse(self, following: Call | None) -> Finished:
         """Serve the function until it ends."""
         call, channel = self.call, self._process.channel
-        seconds = self._ends_at - self._started_at
-        invoke = Invoke(
-            self._site.database, call.database, call.code, call.digest, call.arguments, self._recalls, seconds
-        )
+        is_started, self._process.started = self._process.started is call, None
+        offer = () if following is None else (self._invoke(following, following.seconds),)
         try:
-            channel.send(invoke, self._check)
+            if not is_started:
+                channel.send(self._invoke(call, self._ends_at - self._started_at), check=self._check)
             while not isinstance(message := channel.receive(self._check), Finished):
                 if isinstance(message, Step) and message.mode in _MODES:
                     response = self._step(message)
                     self._check()
-                    channel.send(response, self._check)
+                    channel.send(*offer, response, check=self._check)
+                    offer = ()
                 elif isinstance(message, Printed):
                     self._add_output(message)
                     self._check()
                 else:
                     raise ValueError(f"unexpected {type(message).__name__}")
             self._inspect_process(message)
+            self._process.started = following if message.continues else None
         except (OSError, EOFError):
             reason = f"did not return, because its process ended with {describe_exit(self._process.close())}"
             self._check_time(boottime())  # the process ends itself if the primary is paused past the deadline
@@ -152,6 +154,12 @@ class CallRun:
             self._process.close()
             raise
         return message
+
+    def _invoke(self, call: Call, seconds: float) -> Invoke:
+        recalls = call.recalls or (0, 0)
+        return Invoke(
+            self._site.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
+        )
 
     def _step(self, step: Step) -> Answer | Failure:
         if self._fatal is not None:
@@ -248,7 +256,7 @@ class CallRun:
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_ADVICE)
-        if now >= self._started_at + POLL_SECONDS / 4:  # a shorter function cannot have touched much memory
+        if now >= self._started_at + QUICK_SECONDS:
             self._check_memory(now)
         if finished.is_last or self._process.resident_bytes > limit // 2:
             self._process.close()

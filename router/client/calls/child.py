@@ -21,7 +21,7 @@ import msgspec
 
 from raylite.actors import machine
 from raylite.actors.calls.process import RECEIVE_BYTES
-from raylite.actors.calls.protocol import TO_PROCESS, Channel, Invoke, Ready, Setup
+from raylite.actors.calls.protocol import TO_PROCESS, Channel, Finished, Invoke, Ready, Setup
 from raylite.router.client.calls.runner import Runner
 
 _PARENT_CHECK_SECONDS: Final = 0.25
@@ -46,19 +46,21 @@ def main(setup_json: str, descriptor: int) -> NoReturn:
     channel = Channel(_Socket(descriptor), TO_PROCESS)
     runner = Runner(channel, setup.config)
     streams = [_text_stream(partial(runner.print, is_stderr=is_stderr)) for is_stderr in (False, True)]
+
+    def run(invoke: Invoke) -> Finished:
+        sys.stdout, sys.stderr = streams
+        signal.setitimer(signal.ITIMER_REAL, max(0.0, invoke.seconds) + _ALARM_SECONDS)
+        finished = runner.run(invoke)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        if os.getpid() != pid:  # the function forked, and both processes returned
+            os._exit(0)
+        if any(one.name != _OWN_THREAD for one in threading.enumerate()[1:]):
+            return msgspec.structs.replace(finished, is_last=True)
+        return finished
+
     with suppress(ConnectionError, EOFError):
         channel.send(Ready())
-        while isinstance(invoke := channel.receive(), Invoke):
-            sys.stdout, sys.stderr = streams
-            signal.setitimer(signal.ITIMER_REAL, max(0.0, invoke.seconds) + _ALARM_SECONDS)
-            finished = runner.run(invoke)
-            signal.setitimer(signal.ITIMER_REAL, 0)
-            if os.getpid() != pid:  # the function forked, and both processes returned
-                os._exit(0)
-            if any(one.name != _OWN_THREAD for one in threading.enumerate()[1:]):
-                finished = msgspec.structs.replace(finished, is_last=True)
-            channel.send(finished)
-            del invoke, finished  # they may be large, and the next call far off
+        runner.serve(run)
     _exit()
 
 

@@ -10,7 +10,10 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from raylite.actors.calls.protocol import Channel, Finished, Invoke, Printed, Step, ToProcess
+import msgspec
+
+from raylite.actors.calls.protocol import QUICK_SECONDS, Channel, Finished, Invoke, Printed, Step, ToProcess
+from raylite.actors.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Mode
@@ -63,6 +66,22 @@ class Runner:
         self._lock = threading.RLock()
         self._cache: dict[bytes, _Loaded] = {}
         self._output_room = -1
+        self._offered: Invoke | None = None
+
+    def serve(self, run: Callable[[Invoke], Finished]) -> None:
+        """Pass each call to `run`, which wraps `Runner.run`, until the channel fails."""
+        while isinstance(invoke := self._offered or self._channel.receive(), Invoke):
+            self._offered, began = None, boottime()
+            finished = run(invoke)
+            is_usual = not (
+                finished.failure or finished.is_last or len(finished.pickled) > limits.OUTCOME_BYTES
+            )
+            if self._offered is not None and is_usual and boottime() < began + QUICK_SECONDS:
+                finished = msgspec.structs.replace(finished, continues=True)
+            else:
+                self._offered = None  # the primary may end the group
+            self._channel.send(finished)
+            del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: Invoke) -> Finished:
         """Run a function. Return the message that tells the primary how it ended."""
@@ -96,8 +115,10 @@ class Runner:
         with self._lock:
             asker.check_open()
             self._channel.send(step)
-            response = self._channel.receive()
-        assert not isinstance(response, Invoke), "the primary responds to every step"
+            while isinstance(response := self._channel.receive(), Invoke):
+                self._offered = response
+            if isinstance(response, Failure):  # the transaction may be lost
+                self._offered = None
         return response
 
     def _call(self, invoke: Invoke, asker: FunctionAsker) -> bytes:

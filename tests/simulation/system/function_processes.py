@@ -61,10 +61,12 @@ class SimulatedChild:
         channel = Channel(_Inside(self), TO_PROCESS)
         runner = Runner(channel, config)
         channel.send(Ready())
-        while True:
-            invoke = channel.receive()
+
+        def run(invoke):
             runs[pickle.loads(invoke.arguments)] += 1
-            channel.send(runner.run(invoke))
+            return runner.run(invoke)
+
+        runner.serve(run)
 
 
 class _Inside:

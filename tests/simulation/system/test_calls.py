@@ -15,6 +15,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
 from raylite.actors.calls import process
+from raylite.actors.primary.call_group import CallGroup
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.calls import PYTHON, Call, label
@@ -361,3 +362,46 @@ def test_random_calls_survive_killed_primaries():
         assert len(callers.returned) > 10
 
     played(scenario)
+
+
+def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):
+    sends = []
+    send = function_processes.SimulatedChild.send
+    monkeypatch.setattr(
+        function_processes.SimulatedChild, "send", lambda *args: sends.append(1) or send(*args)
+    )
+
+    async def use(system, driver):
+        database = await warm(driver)
+        sends.clear()
+        add = "UPDATE counter SET n = n + 1 RETURNING n"
+        found = await together(*(database.call(run_sql, add) for _ in range(8)))
+        assert found == [[(n,)] for n in range(1, 9)]
+        assert runs[(add,)] == 8
+        assert 8 < len(sends) <= 8 + 2  # one response for each call, and one start for each group
+
+    used(use)
+
+
+def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monkeypatch):
+    following = CallGroup._following
+
+    def expire_after_the_offer(group):
+        call = following(group)
+        if call is not None and pickle.loads(call.arguments)[0] == "late":
+            group._later[0].deadline = 0.0
+        return call
+
+    monkeypatch.setattr(CallGroup, "_following", expire_after_the_offer)
+
+    async def use(system, driver):
+        database = await warm(driver)
+        found = await together(
+            *(database.call(increment, name, "return") for name in ("a", "b", "late", "c"))
+        )
+        assert not started[0].is_alive()
+        assert isinstance(found.pop(2), Overloaded)
+        assert found == [1, 2, 3]
+        assert await counter(database) == 3
+
+    used(use)
