@@ -66,7 +66,10 @@ def check(query: Query) -> None:
 
 def is_small(params: Sequence[Value]) -> bool:
     """Return whether a statement with these values may be cached. SQLite holds the values until its next run."""
-    return max([len(one) for one in params if isinstance(one, _SIZED)], default=0) <= _CACHED_VALUE_BYTES
+    for one in params:  # noqa: SIM110 - a generator would take twice as long
+        if isinstance(one, _SIZED) and len(one) > _CACHED_VALUE_BYTES:
+            return False
+    return True
 
 
 def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
@@ -93,6 +96,8 @@ def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
     if len(params) > limits.PARAMETERS:
         raise LimitExceeded("the number of bound parameters", len(params), limits.PARAMETERS, "parameters")
     for position, value in enumerate(params, 1):
+        if type(value) is int and _MIN_INTEGER <= value <= _MAX_INTEGER:
+            continue
         if value.__class__ not in _NUMBERS_AND_NULL:
             problem = _value_error(value, position, dialect)
             if problem is not None:
