@@ -34,6 +34,7 @@ from raylite.policies.system import primary_name
 @pytest.mark.parametrize("first", [0, 4096])
 def test_corrupt_file_is_rebuilt(first: int) -> None:
     async def use(system: System, driver: Driver) -> None:
+        limits.DAMAGED_AGAIN_SECONDS = 30.0  # the catalogue's file is new, so its rebuild waits this long
         limits.WAL_CHECKPOINT_BYTES = 8192
         database = await prepared(driver, "shop")
         for number in range(60):
