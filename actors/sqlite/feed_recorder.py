@@ -164,7 +164,7 @@ class Recorder:
             if old is None and new is not None and found.may_lack_defaults(new):
                 self._unread_insert = found, new, update.rowid_new
             else:
-                self._buffer.add(RowEntry(old and found.old_row(old), new), found.table)
+                self._buffer.add(RowEntry(found.corrected(old), found.corrected(new)), found.table)
         except UnicodeDecodeError:
             self._failure = _invalid_text(found.table)
         except Exception as error:  # noqa: BLE001 - raised by `flush`

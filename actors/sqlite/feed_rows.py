@@ -20,8 +20,9 @@ class RecordedTable:
     A record that was written before a column was added has no value for it, and SQL reads the column's default. The
     hook does not quite do the same:
 
-    - In an old row, it reports an integer default of a REAL column as an integer.
-    - In a new row, it reports NULL. `INSERT INTO a SELECT * FROM b` creates such a row, because it copies b's records.
+    - It reports an integer default of a REAL column as an integer.
+    - Before SQLite 3.55, it reports NULL in a new row. `INSERT INTO a SELECT * FROM b` creates such a row, because it
+      copies b's records.
     """
 
     def __init__(self, table: Table, internal: InternalSql) -> None:
@@ -33,9 +34,9 @@ class RecordedTable:
         if "DEFAULT" in table.sql.upper():
             self._inspect()
 
-    def old_row(self, row: Row) -> Row:
-        """Return an old row from the hook as SQL would read it."""
-        if not self._reals:
+    def corrected(self, row: Row | None) -> Row | None:
+        """Return an old or new row from the hook as SQL would read it."""
+        if row is None or not self._reals:
             return row
         values = list(row)
         for index in self._reals:

@@ -304,6 +304,20 @@ def test_schema_changes_let_a_consumer_rebuild_the_table(db):
     assert (db.info().tables, db.info().absent) == (("T",), ("u",))
 
 
+@pytest.mark.parametrize("declared", ["REAL", "INTEGER", "NUMERIC", "TEXT", "BLOB"])
+def test_default_of_a_copied_row_has_the_type_that_sql_reads(db, declared):
+    defaults = ["7", "-7", "7.0", "7.5", "'7'", "'7.0'", "'x'", "x'07'", "TRUE", "9007199254740993"]
+    columns = [f"c{number} {declared} DEFAULT {default}" for number, default in enumerate(defaults)]
+    db.script("CREATE TABLE old (id); INSERT INTO old VALUES (1)")
+    db.run(*(f"ALTER TABLE old ADD {column}" for column in columns))
+    db.run(f"CREATE TABLE new (id, {', '.join(columns)})")
+    db.alter(enable=("new",))
+    mirror = db.mirror()
+    for statement in ("INSERT INTO new SELECT * FROM old", "UPDATE new SET id = 2", "DELETE FROM new"):
+        db.run(statement)
+        db.check(mirror)
+
+
 @pytest.mark.parametrize("options", ["", "WITHOUT ROWID"])
 def test_copied_row_that_predates_a_column_has_its_default(db, options):
     db.script(f"""
