@@ -6,7 +6,7 @@ from typing import Final
 
 from raylite.policies.errors import UnsupportedVersion
 
-RELEASE: Final = "0.2.0"
+RELEASE: Final = "0.3.0"
 
 DATA_FORMAT: Final = 3
 """The format of a data directory and of cold storage (docs/internals/formats.md).
@@ -14,7 +14,7 @@ DATA_FORMAT: Final = 3
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 5
+PROTOCOL: Final = 6
 """The version of the messages and actor calls between processes. All processes of a cluster must have the same."""
 
 
