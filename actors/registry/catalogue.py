@@ -44,12 +44,17 @@ class Deleted(msgspec.Struct, frozen=True):
 
 
 class Former(msgspec.Struct, frozen=True):
-    """The settings of a deleted database, with which it can be restored."""
+    """A deleted database. Each field before `deleted` is a column of both `databases` and `former`."""
 
     name: str
     region: str
     replication: str
+    placement: str
     deleted: Deleted
+
+
+_SETTINGS = ", ".join(Former.__struct_fields__[:-1])
+"""The columns that a tombstone keeps, and that undelete restores."""
 
 
 class Catalogue:
@@ -215,8 +220,9 @@ class Catalogue:
         await self._run_all(
             Statement(note, (entry.database_id, members, deleted_us)),
             Statement(
-                "INSERT OR IGNORE INTO former (id, name, region, replication, became) VALUES (?, ?, ?, ?, '')",
-                (entry.database_id, entry.name, entry.region, entry.replication),
+                f"INSERT OR IGNORE INTO former (id, became, {_SETTINGS})"
+                f" SELECT id, '', {_SETTINGS} FROM databases WHERE id = ?",
+                (entry.database_id,),
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
             Statement("DELETE FROM forks WHERE id = ?", (entry.database_id,)),
@@ -243,15 +249,15 @@ class Catalogue:
     async def last_deleted(self, name: str) -> Former | None:
         """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
         rows = await self.run(
-            "SELECT name, region, replication, id, members, deleted_us FROM former JOIN deleted USING (id) "
+            f"SELECT {_SETTINGS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
             "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
             name,
         )
         if not rows:
             return None
-        known, region, replication, *deleted = rows[0]
-        return Former(str(known), str(region), str(replication), _deleted(deleted))
+        name, region, replication, placement = map(str, rows[0][:-3])
+        return Former(name, region, replication, placement, _deleted(rows[0][-3:]))
 
     async def note_stray(self, database_id: str, deleted_us: int) -> None:
         """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""

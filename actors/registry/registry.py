@@ -485,7 +485,9 @@ class Registry(TokenMethods, PrimaryMethods):
                 raise DatabaseExists(name)
             new_id, former_id = token_hex(16), former.deleted.database_id
             fork = await self._cold_removal.fork(former, new_id)
-            return await self.create(name, former.region, "", former.replication, new_id, fork, former_id)
+            return await self.create(
+                name, former.region, "", former.replication, new_id, fork, former_id, former.placement
+            )
 
     async def recover(self, name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum, from cold storage and the longest remaining log.

@@ -62,6 +62,8 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         "CREATE TRIGGER added AFTER INSERT ON databases BEGIN UPDATE totals SET databases = databases + 1; END",
         "CREATE TRIGGER removed AFTER DELETE ON databases BEGIN UPDATE totals SET databases = databases - 1; END",
     ),
+    # 5: a tombstone keeps the placement. Earlier tombstones did not record it.
+    ("ALTER TABLE former ADD COLUMN placement TEXT NOT NULL DEFAULT 'auto'",),
 )
 
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -117,6 +117,27 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
     used(use)
 
 
+def test_undelete_restores_every_setting() -> None:
+    """A new column of `databases` fails this test until it is restored, or is listed as no setting."""
+    no_settings = {"id", "members", "replicas", "created_us", "state", "hosts"}
+    settings = {"name": "shop", "region": "weur", "replication": "disabled", "placement": "dedicated"}
+
+    async def use(system: System, driver: Driver) -> None:
+        call = partial(driver.around.call, REGISTRY, seconds=90.0)
+        await call("create", "shop", "weur", "", "disabled", "", None, "", "dedicated")
+        await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
+        await call("delete", "shop")
+        assert (await call("undelete", "shop")).host == ""
+        run = system.actors[REGISTRY].service._catalogue.run
+        columns = [name for (name,) in await run("SELECT name FROM pragma_table_info('databases')")]
+        (row,) = await run("SELECT * FROM databases")
+        assert {
+            name: one for name, one in zip(columns, row, strict=True) if name not in no_settings
+        } == settings
+
+    used(use)
+
+
 @pytest.mark.parametrize("rest_seconds", [0.0, 5.0])
 def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
     rest_seconds: float,

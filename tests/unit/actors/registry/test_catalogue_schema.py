@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
+from raylite.actors.registry.catalogue import Deleted, Former
 from raylite.actors.registry.schema import MIGRATIONS, migrate
 from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
 from raylite.policies.quorum import Members
@@ -74,4 +75,19 @@ def test_marker_tables_become_states(tmp_path):
         assert [one.database_id for one in await catalogue.untold()] == ["untold"]
 
     asyncio.run(case())
+    database.engine.close()
+
+
+def test_tombstone_without_a_placement_can_be_restored(tmp_path):
+    database = CatalogueDatabase(tmp_path / "old")
+    catalogue = database.catalogue
+
+    async def case():
+        await migrate(catalogue._run_all, MIGRATIONS[:4])
+        await catalogue.run("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
+        await catalogue.run("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
+        await catalogue.prepare()
+        return await catalogue.last_deleted("shop")
+
+    assert asyncio.run(case()) == Former("shop", "weur", "disabled", "auto", Deleted("id", None, 1))
     database.engine.close()
