@@ -54,9 +54,12 @@ class Databases:
         entry = self.awake.by_name.get(name)
         return entry if entry and entry.state is DatabaseState.ACTIVE and name not in self._stale else None
 
-    async def get(self, name: str) -> DatabaseEntry:
-        """Return the database with this name, or raise `DatabaseNotFound`."""
-        return self.active(name) or await self.catalogue.get(name)
+    async def get(self, name: str, database_id: str = "") -> DatabaseEntry:
+        """Return the database with this name, and with this id if one is given. Raises `DatabaseNotFound`."""
+        entry = self.active(name) or await self.catalogue.get(name)
+        if database_id not in ("", entry.database_id):
+            raise DatabaseNotFound(name)
+        return entry
 
     @contextlib.asynccontextmanager
     async def locked(self, name: str) -> AsyncGenerator[None]:
@@ -85,10 +88,7 @@ class Databases:
     async def unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
         async with self.locked(entry.name):
-            now = await self.get(entry.name)
-            if now.database_id != entry.database_id:
-                raise DatabaseNotFound(entry.name)
-            yield now
+            yield await self.get(entry.name, entry.database_id)
 
     async def note_members(self, database_id: str, members: Members) -> None:
         """See `Registrar.note_members`. This needs no lock, because members are only a hint."""

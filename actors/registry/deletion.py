@@ -35,9 +35,7 @@ class Deletion:
     async def delete(self, name: str, database_id: str) -> None:
         """See `Registry.delete`."""
         while True:
-            seen = await self._databases.get(name)
-            if database_id not in ("", seen.database_id):
-                raise DatabaseNotFound(name)
+            seen = await self._databases.get(name, database_id)
             database_id, run = seen.database_id, self._reconciler.primary_run(name)
             until = await self._last_upload(seen) if self._cold and not seen.asleep else math.inf
             async with self._databases.unchanged(seen) as entry:

@@ -413,13 +413,18 @@ class Registry(TokenMethods, PrimaryMethods):
         await self._publication.flush()
         return True
 
-    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
-        """Set where a database has replicas. See `DatabaseEntry`. Raises `DatabaseNotFound` or `InvalidName`."""
+    async def replicate(self, name: str, replication: str, database_id: str = "") -> DatabaseEntry:
+        """Set where a database has replicas. See `DatabaseEntry`.
+
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
+            InvalidName: A region is invalid.
+        """
         await self.ready()
         await self._surveyor.cover(Replication.parse(replication).regions)
         replicas = Replication.parse(replication).wanted(await self._surveyor.regions())
         async with self._databases.locked(name):
-            entry = await self._databases.get(name)
+            entry = await self._databases.get(name, database_id)
             changed = msgspec.structs.replace(entry, replication=replication, replicas=replicas)
             await self._databases.commit(changed.in_hosts(entry.hosts))
             with contextlib.suppress(Error):  # it goes on in the background
@@ -428,12 +433,16 @@ class Registry(TokenMethods, PrimaryMethods):
         await self._publication.flush()
         return entry
 
-    async def set_placement(self, name: str, placement: str) -> DatabaseEntry:
-        """Set a database's `PlacementMode`. An awake database moves in the background."""
+    async def set_placement(self, name: str, placement: str, database_id: str = "") -> DatabaseEntry:
+        """Set a database's `PlacementMode`. An awake database moves in the background.
+
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
+        """
         mode = PlacementMode.parse(placement)
         await self.ready()
         async with self._databases.locked(name):
-            entry = await self._databases.get(name)
+            entry = await self._databases.get(name, database_id)
             entry = await self._databases.commit(msgspec.structs.replace(entry, placement=mode.value))
         self._balancer.check(name)
         return entry

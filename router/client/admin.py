@@ -27,7 +27,10 @@ T = TypeVar("T")
 
 
 class DatabaseAdmin:
-    """Implements `Desk` with calls to the registry and the primary, through the runtime of a handle's router."""
+    """Implements `Desk` with calls to the registry and the primary, through the runtime of a handle's router.
+
+    Every call compares the database id, because another database may have the handle's name by now.
+    """
 
     def __init__(self, router: HandleRouter, database_id: str) -> None:
         self._router, self._name, self._database_id = router, router.name, database_id
@@ -37,6 +40,8 @@ class DatabaseAdmin:
         """Return the database's placement and the status of its actors."""
         around = (await self._router.runtime()).around
         entry = await self._registry().lookup(self._name)
+        if entry.database_id != self._database_id:
+            raise DatabaseNotFound(self._name)
         placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
         for one in placements:
             around.locations.remember(one.actor, one.host)
@@ -44,10 +49,10 @@ class DatabaseAdmin:
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record where the database is to run."""
-        if (await self._registry().lookup(self._name)).database_id != self._database_id:
-            raise DatabaseNotFound(self._name)
         with changing(self._name):
-            await self._registry(limits.START_SECONDS).set_placement(self._name, mode.value)
+            await self._registry(limits.START_SECONDS).set_placement(
+                self._name, mode.value, self._database_id
+            )
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark for a point in time."""

@@ -80,7 +80,7 @@ class GatewayDatabases:
         """See `Management`."""
         known = await self.lookup(name)
         with handles.changing(known.name):
-            return await _registry(limits.START_SECONDS).replicate(known.name, replication)
+            return await _registry(limits.START_SECONDS).replicate(known.name, replication, known.database_id)
 
     async def delete(self, name: str) -> None:
         """See `Management`."""

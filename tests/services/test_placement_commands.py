@@ -25,7 +25,7 @@ def test_placement_is_shown_and_set(monkeypatch):
         Registry, "set_placement", lambda self, *given: requests.append(given) or set_placement(self, *given)
     )
     assert "runs in: dedicated" in cli("placement", "shop", "dedicated").stdout
-    assert requests == [("shop", "dedicated")]
+    assert requests == [("shop", "dedicated", raylite.connect("shop").info().database_id)]
     assert "missing" in refusal("placement", "missing", "shared")
     cli("placement", "shop", "hosted", status=2)
     with pytest.raises(raylite.ParameterError):
