@@ -6,11 +6,10 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-import msgspec
-
 from raylite.actors.calls.pool import FunctionProcess
 from raylite.actors.calls.protocol import QUICK_SECONDS
 from raylite.actors.machine import boottime
+from raylite.actors.primary.call_recording import Recording
 from raylite.actors.primary.call_run import TRANSACTION, CallRun, CallSite, Evicted
 from raylite.actors.primary.file import PrimaryFile, Ran
 from raylite.actors.primary.write_request import WriteRequest
@@ -31,6 +30,8 @@ class CallGroup:
     `OR ROLLBACK` or an interrupted write. The group then repeats the SQL of the earlier calls. Their functions need not
     run again if every statement has the same outcome as before.
 
+    Clocks decide only how many calls join a group. They have no influence on what is recorded or committed for a call.
+
     Attributes:
         finished: The requests that have an outcome. The writer requeues all others.
         apart: The requests that must run alone next time.
@@ -47,7 +48,6 @@ class CallGroup:
         self.requests, self.process = requests, process
         self._site, self._file, self._refusal = site, file, refusal
         self._later = deque(requests[1:])  # the thread takes from the left, and the event loop from the right
-        self._is_shared = len(requests) > 1
         self._open_until = boottime() + limits.SLOW_SECONDS
         self._is_interrupted = False
         self._runs: list[tuple[WriteRequest, CallRun, Execution]] = []
@@ -74,13 +74,13 @@ class CallGroup:
     def run(self) -> None:
         """Run as many calls as fit into `SLOW_SECONDS`, and commit them."""
         request: WriteRequest | None = self.requests[0]
-        evict_at, held_bytes = math.inf, 0
+        evict_at, room_bytes = math.inf, limits.TOGETHER_BYTES
         try:
             while request is not None:
-                held_bytes += self._run_call(request, evict_at)
+                room_bytes -= self._run_call(request, evict_at, room_bytes)
                 now = boottime()
                 evict_at = min(evict_at, now + limits.CALL_SHARE_SECONDS, (now + request.start_by) / 2)
-                has_room = held_bytes < limits.TOGETHER_BYTES and now + limits.SLOW_SECONDS < evict_at
+                has_room = room_bytes > 0 and now + limits.SLOW_SECONDS < evict_at
                 is_open = has_room and now < self._open_until
                 request = self._next() if is_open or self.process.started is not None else None
             self._commit()
@@ -116,8 +116,8 @@ class CallGroup:
             self.process.started = None
             self.process.close()
 
-    def _run_call(self, request: WriteRequest, evict_at: float) -> int:
-        """Run one call, and return the size of its result."""
+    def _run_call(self, request: WriteRequest, evict_at: float, room_bytes: int) -> int:
+        """Run one call, and return the size of its result and its recording."""
         call, file = request.query, self._file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         ran = file.known(call)
@@ -132,15 +132,17 @@ class CallGroup:
             self._stop_unserved()
             self.finished.append((request, ran))
             return 0
-        run = CallRun(call, self._site, file, self.process, self._refusal, lambda: self._is_interrupted)
+        recording = Recording(room_bytes if len(self.requests) > 1 else 0)  # a lone call is never replayed
+        run = CallRun(
+            call, self._site, file, self.process, recording, self._refusal, lambda: self._is_interrupted
+        )
         try:
-            record_until = self._open_until if self._is_shared else 0.0
-            execution = run.run(request.start_by, evict_at, record_until, self._following())
+            execution = run.run(request.start_by, evict_at, self._following())
         except Evicted:
             self.apart.append(request)
             return 0
         self._runs.append((request, run, execution))
-        return row_bytes(execution.results[0].rows[0])
+        return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin(self) -> Error | None:
         error = self._file.step(self._query(Mode.BATCH, (), 0)).error
@@ -180,20 +182,12 @@ class CallGroup:
         try:
             for run in runs:
                 engine.begin_call(run.call)
-                for query, before in run.steps:
-                    again = self._file.step(msgspec.structs.replace(query, seconds=limits.CALL_SHARE_SECONDS))
-                    if not engine.is_open or _observed(again) != _observed(before):
-                        return False
+                if not run.recording.replay(self._file):
+                    return False
                 engine.end_call(keep=run.keeps)
         except Error:
             return False
         return True
-
-
-def _observed(execution: Execution) -> bytes:
-    """Return what a function can conclude from a query. The encoding tells 1 from 1.0."""
-    results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
-    return msgspec.msgpack.encode((results, repr(execution.error)))
 
 
 def _for_retries(execution: Execution) -> Execution:

@@ -12,6 +12,7 @@ from raylite.actors.calls.pool import FunctionPool, FunctionProcess
 from raylite.actors.calls.process import POLL_SECONDS, describe_exit
 from raylite.actors.calls.protocol import QUICK_SECONDS, Finished, Invoke, Printed, Step
 from raylite.actors.machine import boottime
+from raylite.actors.primary.call_recording import Recording
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
@@ -66,11 +67,11 @@ class CallRun:
         site: Its database.
         file: The database's file.
         process: The process that runs the function. It is killed unless the function ends by itself.
+        recording: Receives every query and its outcome, except one that ended the transaction.
         refusal: Why the function may not write, if so.
         is_interrupted: Returns whether the primary is stopping.
 
     Attributes:
-        steps: The first queries and their outcomes, for a replay, except one that ended the transaction. See `run`.
         keeps: Whether the call's savepoint was released rather than rolled back.
     """
 
@@ -80,31 +81,30 @@ class CallRun:
         site: CallSite,
         file: PrimaryFile,
         process: FunctionProcess,
+        recording: Recording,
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
         self.call, self._site, self._file, self._process = call, site, file, process
-        self._refusal, self._is_interrupted = refusal, is_interrupted
-        self.steps: list[tuple[Query, Execution]] = []
+        self.recording, self._refusal, self._is_interrupted = recording, refusal, is_interrupted
         self.keeps = self._wrote = False
         self._recalls = call.recalls or (0, 0)
         self._output = bytearray(), bytearray()
-        self._started_at = self._ends_at = self._evict_at = self._record_until = 0.0
+        self._started_at = self._ends_at = self._evict_at = 0.0
         self._fatal: Error | None = None
         self._rolled_back_by: Error | None = None
         self._sql_ms = 0.0
         self._changes = self._rows_read = self._rows_written = 0
 
-    def run(self, deadline: float, evict_at: float, record_until: float, following: Call | None) -> Execution:
+    def run(self, deadline: float, evict_at: float, following: Call | None) -> Execution:
         """Run the function, and return the outcome that it has if the transaction commits.
 
         Args:
             deadline: When the call times out.
             evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
-            record_until: Until when queries are added to `steps`.
             following: The next call of the group, which is offered to the process.
         """
-        self._started_at, self._evict_at, self._record_until = boottime(), evict_at, record_until
+        self._started_at, self._evict_at = boottime(), evict_at
         self._ends_at = min(deadline, self._started_at + self._site.config.transaction_seconds)
         engine = self._file.engine
         try:
@@ -174,8 +174,8 @@ class CallRun:
             step=1, recalls=step.recalls,
         )  # fmt: skip
         execution = self._file.step(query, self._refusal)
-        if now < self._record_until and self._file.engine.is_open:
-            self.steps.append((query, execution))
+        if self._file.engine.is_open:
+            self.recording.add(query, execution)
         if (error := execution.error) is None:
             self._wrote = self._wrote or execution.wrote
             for rows in execution.results:

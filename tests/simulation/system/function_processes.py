@@ -18,6 +18,11 @@ runs: Counter[tuple] = Counter()
 """How often a function was started with these arguments."""
 
 
+def lateness() -> float:
+    """Return how long a process stays off the CPU after a message has arrived. Tests replace this function."""
+    return 0.0
+
+
 class SimulatedChild:
     """See `raylite.actors.calls.process.Child`. It is paused and killed with the process that started it."""
 
@@ -83,6 +88,9 @@ class _Inside:
     def receive(self):
         child = self._child
         child._changed.wait_for(lambda: child._to_child and child.is_alive())
+        if seconds := lateness():
+            machine.here.sleep(seconds)
+            child._changed.wait_for(child.is_alive)
         return _take(child._to_child)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+from functools import partial
 
 import msgspec
 import pytest
@@ -88,6 +89,33 @@ def test_failing_calls_neither_undo_nor_rerun_the_others_of_their_commit(config)
         assert await counter(database) == 3
 
     used(use, config=config)
+
+
+def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call():
+    """The primary finds the first call slow. The process finds it quick, and so starts the second call."""
+
+    async def use(system, driver):
+        database = await warm(driver)
+        for number in range(1, 21):
+            delays = iter([limits.SLOW_SECONDS * (0.9 + number / 50)])
+            function_processes.lateness = partial(next, delays, 0.0)
+            found = await together(database.call(increment, number), database.call(increment, 0, "abort"))
+            assert (found[0], type(found[1])) == (number, ConstraintError)
+            assert (await counter(database), runs[(number,)]) == (number, 1)
+
+    used(use)
+
+
+def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call():
+    async def use(system, driver):
+        database, limits.TOGETHER_BYTES = await warm(driver), 1000
+        add = "UPDATE counter SET n = n + 1"
+        statements = (add, f"{add} -- {'x' * limits.TOGETHER_BYTES}", f"{add} RETURNING n")
+        found = await together(database.call(run_sql, *statements), database.call(increment, 0, "abort"))
+        assert (found[0], type(found[1])) == ([(3,)], ConstraintError)
+        assert (await counter(database), runs[statements]) == (3, 2)
+
+    used(use)
 
 
 def test_function_runs_again_if_its_replayed_sql_gives_other_rows():
