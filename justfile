@@ -49,6 +49,10 @@ add-release commit:
 ci:
     bash .ci/run
 
+# run the suites that CI leaves out and print a table; resumes, e.g. `just release-check wan cluster/bank`
+release-check *args:
+    uv run --locked --all-extras python -m tools.release_check {{args}}
+
 # simulate the replication protocol under seeded faults, e.g. `just simulate --seed 7` or `--seeds 1000 --processes 2`
 simulate *args:
     PYTHONPATH=. uv run --locked --all-extras python -m tests.simulation.core {{args}}

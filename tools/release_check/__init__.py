@@ -1,0 +1,1 @@
+"""Runs the test suites that CI leaves out: `just release-check`."""

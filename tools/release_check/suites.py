@@ -1,0 +1,60 @@
+"""The suites of a release check, and what each one needs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+PREREQUISITES = {
+    "cluster/head_loss": ("redis-server",),
+    "cluster/stays_local": ("unshare", "ip", "ss"),
+    "compat": ("npm",),
+    "compat-prometheus": ("prometheus",),
+    "compat-ui": ("chromium",),
+    "wan": ("root", "ip", "/usr/sbin/sshd"),
+}
+DEADLINE_MINUTES = {"compat-django": 60, "compat-programs": 40, "wan": 40}
+DEFAULT_DEADLINE_MINUTES = 30
+
+
+@dataclass(frozen=True)
+class Suite:
+    """One row of the table, and the arguments of `just` that run it."""
+
+    name: str
+    arguments: tuple[str, ...]
+
+    @property
+    def deadline_minutes(self) -> float:
+        """The time after which the suite is stopped."""
+        return DEADLINE_MINUTES.get(self.name, DEFAULT_DEADLINE_MINUTES)
+
+    def is_named(self, name: str) -> bool:
+        """Return whether `name` selects this suite. `cluster` selects all of its files."""
+        return name in (self.name, self.name.partition("/")[0])
+
+    def missing(self) -> list[str]:
+        """Return the prerequisites that this machine lacks."""
+        return [
+            need
+            for need in PREREQUISITES.get(self.name, ())
+            if not (os.geteuid() == 0 if need == "root" else shutil.which(need))
+        ]
+
+
+def discover() -> list[Suite]:
+    """Return the suites of the project in the working directory."""
+    recipes = subprocess.check_output(["just", "--summary"], text=True, timeout=60).split()
+    whole = [*(name for name in recipes if name.startswith("compat")), "portable", "recovery", "wan"]
+    return [
+        *(Suite(name, (name,)) for name in whole),
+        Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
+        *(
+            Suite(f"cluster/{path.stem.removeprefix('test_')}", ("test", "--numprocesses=0", str(path)))
+            for path in sorted(Path("tests/cluster").glob("test_*.py"))
+            if path.name != "test_sessions.py"  # one of the quick tests
+        ),
+    ]
