@@ -160,6 +160,28 @@ def test_exception_arrives_with_its_type_and_traceback_after_a_rollback(db):
     assert balance(db) == 100
 
 
+def test_traceback_names_the_file_and_line_of_nested_functions_methods_and_arguments(db):
+    class Account:
+        def close(self, callback):
+            callback()
+
+    def work(tx, callback):
+        def nested():
+            Account().close(callback)
+
+        nested()
+
+    with pytest.raises(ZeroDivisionError) as raised:
+        db.call(work, lambda: 1 / 0)
+    frames = re.findall(r'File "(.*)", line \d+, in (.*)\n +(.*)', raised.value.__cause__.traceback)
+    assert frames == [
+        (__file__, "work", "nested()"),
+        (__file__, "nested", "Account().close(callback)"),
+        (__file__, "close", "callback()"),
+        (__file__, "<lambda>", "db.call(work, lambda: 1 / 0)"),
+    ]
+
+
 def test_explicit_commit_keeps_the_writes_of_a_function_that_raises(db):
     def work(tx):
         withdraw(tx, 9)

@@ -8,7 +8,7 @@ import threading
 import uuid
 from collections.abc import Callable
 from functools import lru_cache
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -59,6 +59,8 @@ class _RequestPickler(cloudpickle.Pickler):
             raise NotAllowed(*CONNECTING_IN_FUNCTION)
         if isinstance(value, MethodType | BuiltinMethodType):
             return _reduce_method(value)
+        if isinstance(value, CodeType):  # since 3.1.3, cloudpickle drops the file name that tracebacks need
+            return _code_in_file, (value.co_filename, *self.dispatch_table[CodeType](value))
         if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _CACHE_WRAPPER):
             return NotImplemented
         module = value if isinstance(value, ModuleType) else module_of(value)
@@ -114,6 +116,10 @@ def _reduce_method(method: Any) -> Any:
     if module is not None and vars(module).get(name) is method and not is_own(module):
         return getattr, (module, name)
     return NotImplemented
+
+
+def _code_in_file(file: str, create: Callable[..., CodeType], arguments: tuple[object, ...]) -> CodeType:
+    return create(*arguments).replace(co_filename=file)
 
 
 def _received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
