@@ -27,7 +27,7 @@ class Stop:
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
-        self._until = self._loop.time() + seconds
+        self._began, self._seconds = self._loop.time(), seconds
         self._asked = False
 
     def ask(self) -> None:
@@ -36,8 +36,8 @@ class Stop:
 
     @property
     def left(self) -> float:
-        """Seconds until the deadline."""
-        return self._until - self._loop.time()
+        """Seconds until the deadline. Unlike `deadline - now`, this cannot round to more than the timeout."""
+        return self._seconds - (self._loop.time() - self._began)
 
     @property
     def due(self) -> bool:

@@ -105,8 +105,10 @@ class Session(FeedReads, Calls):
         """
         mode = answer_mode(mode, together, after, self.see)
         seconds = self._timeout(timeout)
-        until = boottime() + seconds
+        began = boottime()
         return (
             self._inner.read(texts, seconds, mode=mode)
-            or self._wait(partial(self._run, mode, texts), max(LEAST_SECONDS, until - boottime())).answer
+            or self._wait(
+                partial(self._run, mode, texts), max(LEAST_SECONDS, seconds - (boottime() - began))
+            ).answer
         )

@@ -260,7 +260,7 @@ class Statement(Blocking):
     def _ask(self, timeout: float | None) -> Asked:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
         seconds = self._seconds if timeout is None else self._timeout(timeout)  # saves two calls per read
-        until = boottime() + seconds
+        began = boottime()
         return self._inner.read(seconds) or self._wait(
-            self._inner.ask, max(LEAST_SECONDS, until - boottime())
+            self._inner.ask, max(LEAST_SECONDS, seconds - (boottime() - began))
         )
