@@ -14,6 +14,11 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql_tokens import GAP, TokenKind, first_word, is_empty, statement_end, tokens_of
 
+EXPORT_START: Final = "/* raylite export: incomplete without its end mark */"
+EXPORT_END: Final = "/* end of raylite export */"
+"""The first and the last line of a SQL export. They are comments, so other programs ignore them."""
+
+_EXPORT_MARK: Final = re.compile(f"{re.escape(EXPORT_START)}|{re.escape(EXPORT_END)}")
 _READ_BYTES: Final = 256 << 10
 _HEAD_CHARACTERS: Final = 1024
 _GAP: Final = re.compile(GAP)
@@ -69,10 +74,10 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
 
     Raises:
         LimitExceeded: A statement is too long.
-        StatementError: The file has a NUL character or invalid UTF-8.
+        StatementError: The file has a NUL character or invalid UTF-8, or it has an export without its end mark.
         OSError: The file cannot be read.
     """
-    line, end, head = 1, 0, ""
+    line, end, head, in_export = 1, 0, "", False
     for number, text in enumerate(_split(_blocks(file))):
         sql, size = text if number else text.removeprefix("\ufeff"), _size(text)
         end += size
@@ -84,12 +89,32 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID.search(sql):
             sql = _cast_invalid_strings(sql)
             size = _size(sql)
+        for mark in _EXPORT_MARK.findall(sql, 0, start):
+            if in_export and mark == EXPORT_START:
+                raise _truncated(name, first_line)
+            in_export = mark == EXPORT_START
+        if size <= limits.SQL_BYTES and not sql.endswith(";") and (in_export or _is_cut_mark(sql)):
+            raise _truncated(name, first_line)
         _check_characters(sql, line, name)
         if size > limits.SQL_BYTES and size > (limit := _size_limit(sql)):
             advice = "Split the statement, or check it for an unclosed quote or comment."
             raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
         yield FileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
         line += _line_ends(text)
+    if in_export:
+        raise _truncated(name, line)
+
+
+def _is_cut_mark(sql: str) -> bool:
+    """Return whether a file ends within the first line of an export."""
+    return sql.lstrip().startswith("/") and EXPORT_START.startswith(sql.lstrip())
+
+
+def _truncated(name: str, line: int) -> StatementError:
+    return StatementError(
+        f"{name} is truncated: the raylite export in it stops at line {line}, without its end mark. "
+        f"Use a complete copy. If you shortened the file on purpose, add the line {EXPORT_END}"
+    )
 
 
 def _blocks(file: BinaryIO) -> Iterator[str]:

@@ -30,7 +30,7 @@ _OTHER_FILES: Final = (
     ((b"\xd0\xcf\x11\xe0",), "an Excel workbook", _SAVE_AS_CSV),
     ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK),
     ((b"SQLite format 3\0",), "a SQLite database", _IMPORT),
-    ((b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO "), "SQL", _IMPORT),
+    ((b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"), "SQL", _IMPORT),
     ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
     (
         (b"<?xml", b"<!DOCTYPE", b"<!doctype", b"<html"),

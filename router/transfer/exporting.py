@@ -12,7 +12,7 @@ import gzip
 import os
 import tempfile
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,7 @@ from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.feed_store import remove_feed
+from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START
 from raylite.actors.storage.files import write_all
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.transfers import Stop
@@ -148,7 +149,8 @@ class Exporter:
     def _write(self, image: Path, text: Path, selection: Selection) -> None:
         done = told = 0
         with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
-            for statement in dump(image, selection, lambda: self._stop.due):
+            statements = dump(image, selection, lambda: self._stop.due)
+            for statement in chain([EXPORT_START], statements, [EXPORT_END]):
                 done += file.write(statement.encode() + b"\n")
                 if done - told >= _TELL_BYTES:
                     told = done

@@ -263,6 +263,19 @@ def test_an_import_that_fails_changes_nothing_and_says_why(tmp_path: Path) -> No
     served(tmp_path, case)
 
 
+def test_import_refuses_a_cut_download_of_an_export(tmp_path):
+    async def case(client):
+        await query(client, ROWS)
+        link = (await exported(client))["result"]["signed_url"]
+        content = (await client.send("GET", path_of(link), b"")).content
+        await query(client, "DROP TABLE t")
+        failed = await imported(client, content[: content.rindex(b"INSERT")])
+        assert "the SQL file is truncated" in failed["error"]
+        assert (await imported(client, content))["result"]["meta"]["changes"] == 2
+
+    served(tmp_path, case)
+
+
 def test_an_import_whose_answer_is_lost_says_that_nobody_knows(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         client.databases.drivers["shop"].lost = {RunImport}

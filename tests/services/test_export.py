@@ -78,13 +78,15 @@ def test_an_export_as_sql_makes_the_same_rows_and_replaces_the_file_at_once(tmp_
         found = await driver.database().export(target)
         assert found.served_by == PRIMARY
         assert target.read_text().splitlines() == [
+            "/* raylite export: incomplete without its end mark */",
             "PRAGMA defer_foreign_keys=TRUE;",
             "CREATE TABLE t (a INTEGER PRIMARY KEY, b);",
             'INSERT INTO "t" ("a","b") VALUES(1,\'a\');',
             'INSERT INTO "t" ("a","b") VALUES(2,X\'00ff\');',
+            "/* end of raylite export */",
         ]
         await driver.database().export(target, schema=False, tables=["t"])
-        assert len(target.read_text().splitlines()) == 3
+        assert len(target.read_text().splitlines()) == 5
 
     driven(tmp_path, case)
 

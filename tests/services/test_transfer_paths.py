@@ -157,9 +157,9 @@ def test_export_refuses_the_name_of_another_format(shop, tmp_path, name):
     [
         ("x", "--format sqlite", b"SQLite"),
         ("x", "--format SQLITE", b"SQLite"),
-        ("x.db", "--format sql", b"PRAGMA"),
+        ("x.db", "--format sql", b"/* raylite"),
         ("x.db3", "", b"SQLite"),
-        ("x.2026-01-31", "", b"PRAGMA"),
+        ("x.2026-01-31", "", b"/* raylite"),
     ],
 )
 def test_export_format_follows_the_option_then_the_name(shop, tmp_path, name, options, start):
@@ -194,7 +194,7 @@ def test_execute_in_a_session_refuses_an_oversized_file_whole(shop, monkeypatch)
         assert "raylite import" in refusal("execute", "shop", "--file", "-", "--session", "first-primary")
 
 
-@pytest.mark.parametrize(("name", "start"), [("x.sql.gz", b"PRAGMA"), ("x.DB.GZ", b"SQLite")])
+@pytest.mark.parametrize(("name", "start"), [("x.sql.gz", b"/* raylite"), ("x.DB.GZ", b"SQLite")])
 def test_compressed_export_imports(shop, tmp_path, name, start):
     shop.exec(SQL.decode())
     shop.export(tmp_path / name)
