@@ -6,6 +6,7 @@ import msgspec
 
 from raylite.policies.table_load import Chunk
 from raylite.router.tables.batches import Encoder
+from raylite.router.tables.notes import value_notes
 from raylite.router.tables.options import ReadOptions
 from raylite.router.tables.sources import Reading
 from raylite.router.tables.target import Target
@@ -19,15 +20,20 @@ class Table(NamedTuple):
 
 def read(source, scratch=None, *, existing=None, **options):
     """Read a file if `scratch` is given, and otherwise an object. `existing` has the types of the target's columns."""
-    target = Target("t", [(name, kind, False, False) for name, kind in (existing or {}).items()])
-    chosen, encoder = ReadOptions(**options), Encoder(target)
+    target = Target("t", [(name, kind, False, False, False) for name, kind in (existing or {}).items()])
+    chosen = ReadOptions(**options)
+    encoder = Encoder(target, chosen)
     reading = Reading(target, chosen, lambda step: None)
     batches = reading.from_file(source, source.name, scratch) if scratch else reading.from_object(source)
     chunks = [msgspec.msgpack.decode(one, type=Chunk) for batch in batches for one in encoder.encode(batch)]
-    columns = {name: kind.value for name, kind in encoder.column_types(chosen).items()}
+    columns = {name: kind.value for name, kind in encoder.column_types().items()}
     records = [
         dict(zip(chunk.columns, chunk.values[at : at + len(chunk.columns)], strict=True))
         for chunk in chunks
         for at in range(0, len(chunk.values), len(chunk.columns))
     ]
-    return Table(columns, [tuple(map(one.get, columns)) for one in records], " ".join(reading.notes))
+    return Table(
+        columns,
+        [tuple(map(one.get, columns)) for one in records],
+        " ".join(reading.notes + value_notes(encoder)),
+    )

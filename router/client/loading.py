@@ -45,11 +45,11 @@ async def load(
     require_extra("loading a table")
     stop = _deadline(database, timeout)
     target = await describe(database, table, stop.left)
-    encoder, report = Encoder(target), partial(_report, stop, progress)
+    encoder, report = Encoder(target, options), partial(_report, stop, progress)
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         upload = Path(folder) / "rows"
         notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
-        columns = encoder.column_types(options)
+        columns = encoder.column_types()
         imported = await _apply(database, upload, TableLoad(table, columns), stop, progress)
     return loaded(target, columns, encoder.rows, notes, imported)
 

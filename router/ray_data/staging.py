@@ -45,16 +45,18 @@ class Receipt(msgspec.Struct, frozen=True):
     chunks: int
     rows: int
     kinds: dict[str, Kinds]
+    notes: dict[str, str]
 
 
 class Staging:
     """One write of a dataset. It pickles, and holds no connection."""
 
-    def __init__(self, database: Database, table: str) -> None:
+    def __init__(self, database: Database, table: str, options: ReadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
         self._target = Target(table, _retried(database.prepare(COLUMNS_SQL).bind(table).raw))
+        self._options = options
         _sweep(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
@@ -62,7 +64,7 @@ class Staging:
 
     def stage(self, database: Database, batches: Iterable[Batch]) -> Receipt:
         """Store the rows of one attempt. After `close`, this fails and stores nothing."""
-        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self._target), 0
+        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self._target, self._options), 0
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
         )
@@ -70,19 +72,17 @@ class Staging:
             for chunk in encoder.encode(batch):
                 _retried(insert.bind(attempt, chunks, chunk).run)
                 chunks += 1
-        return Receipt(attempt, chunks, encoder.rows, encoder.kinds)
+        return Receipt(attempt, chunks, encoder.rows, encoder.kinds, encoder.notes)
 
-    def commit(
-        self, database: Database, receipts: Iterable[Receipt], options: ReadOptions, seconds: float
-    ) -> Loaded:
+    def commit(self, database: Database, receipts: Iterable[Receipt], seconds: float) -> Loaded:
         """Load the rows of these attempts in one transaction, with a timeout of `seconds`."""
         chosen = {one.attempt: one for one in receipts}.values()
-        encoder = Encoder(self._target)
+        encoder = Encoder(self._target, self._options)
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
             encoder.declare(receipt.kinds)
-        columns = encoder.column_types(options)
+        columns = encoder.column_types()
         staged = Staged(self.name, {one.attempt: one.chunks for one in chosen})
         load = TableLoad(self._target.table, columns, staged)
         imported = _retried(
@@ -91,7 +91,9 @@ class Staging:
             ),
             seconds,
         )
-        return loading.loaded(self._target, columns, sum(one.rows for one in chosen), (), imported)
+        notes = {kind: note for one in chosen for kind, note in one.notes.items()}
+        rows = sum(one.rows for one in chosen)
+        return loading.loaded(self._target, columns, rows, list(notes.values()), imported)
 
     def close(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later write drops it."""

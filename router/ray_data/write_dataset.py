@@ -37,7 +37,7 @@ def write_dataset(
         dataset: The rows to write.
         database: The database, or its name.
         table: The table's name.
-        types: The types of some columns of a new table. See `Database.load`.
+        types: The types of some columns. See `Database.load`.
         timeout: The time limit for the final transaction, in seconds. The default is 3,600.
         **options: Keyword arguments for `Dataset.write_datasink`, such as `concurrency` or `ray_remote_args`.
 
@@ -80,10 +80,10 @@ def write_dataset(
     handle = database if isinstance(database, Database) else api.connect(database)
     config = handle.inner.asker.config
     seconds = seconds_of(timeout, config.max_query_seconds, config)
-    staging = Staging(handle, table)
+    staging = Staging(handle, table, reading)
     try:
         sink = StagingSink(handle.name, staging)
         dataset.write_datasink(sink, **options)
-        return staging.commit(handle, sink.receipts, reading, seconds)
+        return staging.commit(handle, sink.receipts, seconds)
     finally:
         staging.close(handle)

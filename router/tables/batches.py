@@ -12,7 +12,8 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Value
 from raylite.policies.table_load import Chunk, ColumnType, fold
-from raylite.router.tables.options import ReadOptions, shown
+from raylite.router.tables.conversion import ColumnConverter
+from raylite.router.tables.options import NEW_COLUMN_TYPES, ReadOptions, Wanted, shown
 from raylite.router.tables.target import Target, check_column_names, listed
 
 EXACT_INTEGER: Final = 1 << 53
@@ -47,15 +48,29 @@ _COLUMN_TYPES: Final = {
     Kinds.TEXT: ColumnType.TEXT,
     Kinds.BLOB: ColumnType.BLOB,
 }
+_FITTING: Final = {
+    Wanted.INTEGER: Kinds.INTEGER | Kinds.LARGE,
+    Wanted.REAL: Kinds.INTEGER | Kinds.REAL,
+    Wanted.NUMERIC: Kinds.INTEGER | Kinds.LARGE | Kinds.REAL,
+    Wanted.TEXT: Kinds.INTEGER | Kinds.LARGE | Kinds.TEXT,
+    Wanted.BLOB: Kinds.BLOB,
+    Wanted.OTHER: ~Kinds.TEXT,
+}
+"""The kinds of values that need no `ColumnConverter`, because SQLite stores them as the column's type demands."""
 _KINDS: Final = {int: Kinds.INTEGER, float: Kinds.REAL, str: Kinds.TEXT, bytes: Kinds.BLOB}
 PLAIN_TYPES: Final = frozenset({*_KINDS, type(None)})
 
 
 class Values(msgspec.Struct, frozen=True):
-    """The values of one column in a batch."""
+    """The values of one column in a batch.
+
+    Attributes:
+        decimal: The decimal separator of numbers that are still text, if the source has found it out.
+    """
 
     kinds: Kinds
     values: Sequence[Value]
+    decimal: str | None = None
 
     @classmethod
     def of(cls, values: Sequence[Value]) -> Values:
@@ -77,7 +92,7 @@ Batch = Mapping[str, Values]
 
 
 class Encoder:
-    """Encodes the batches of one source as chunks.
+    """Converts the batches of one source to the types of their columns, and encodes them as chunks.
 
     Attributes:
         rows: The number of rows so far.
@@ -85,14 +100,22 @@ class Encoder:
         with_nul: The columns in which some text has a NUL character.
     """
 
-    def __init__(self, target: Target) -> None:
-        self.target = target
+    def __init__(self, target: Target, options: ReadOptions | None = None) -> None:
+        self.target, self._options = target, options or ReadOptions()
+        self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
         self.kinds: dict[str, Kinds] = {}
         self.with_nul: set[str] = set()
 
+    @property
+    def notes(self) -> dict[str, str]:
+        """The notes on the conversions so far. Notes that differ only in their example have the same key."""
+        converters = [one for one in self._converters.values() if one]
+        return {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
+
     def encode(self, batch: Batch) -> Iterator[bytes]:
-        """Yield encoded `Chunk`s of bounded size."""
+        """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
+        batch = {name: self._converted(name, column) for name, column in batch.items()}
         self.declare({name: column.kinds for name, column in batch.items()})
         self.with_nul.update(name for name, column in batch.items() if column.has_nul())
         taken = {name: column.values for name, column in batch.items() if self.target.takes(name)}
@@ -111,7 +134,7 @@ class Encoder:
         for name, found in kinds.items():
             self.kinds[name] = self.kinds.get(name, Kinds.NONE) | found
 
-    def column_types(self, options: ReadOptions) -> dict[str, ColumnType]:
+    def column_types(self) -> dict[str, ColumnType]:
         """Return the columns for a new table. Raise `ParameterError` if there are none, or `types` names another."""
         if not self.kinds and not self.target.columns:
             raise ParameterError(
@@ -119,16 +142,27 @@ class Encoder:
                 "Create the table first if the source can be empty.",
             )
         known = {*map(fold, self.kinds), *self.target.columns}
-        for name in options.types:
+        for name in self._options.types:
             if fold(name) not in known:
                 raise ParameterError(
                     f"a type was given for {shown(name)}, but the source's columns are {listed([*self.kinds])}"
                 )
         return {
-            name: options.type_of(name) or kinds.column_type
+            name: NEW_COLUMN_TYPES[chosen] if (chosen := self._options.type_of(name)) else kinds.column_type
             for name, kinds in self.kinds.items()
             if self.target.takes(name)
         }
+
+    def _converted(self, name: str, column: Values) -> Values:
+        if name not in self._converters:
+            check_column_names([name])
+            wanted = self.target.wanted(name, self._options) if self.target.takes(name) else None
+            self._converters[name] = ColumnConverter(name, wanted) if wanted else None
+        converter = self._converters[name]
+        if converter is None or column.kinds in _FITTING.get(converter.wanted, Kinds.NONE):
+            return column
+        decimal = column.decimal or self._options.decimal
+        return Values.of(converter.convert(column.values, self.rows + 1, decimal))
 
     def _split(self, columns: tuple[str, ...], values: list[Value]) -> Iterator[bytes]:
         rows = len(values) // len(columns)

@@ -11,13 +11,14 @@ import pyarrow as pa
 
 from raylite.actors.storage.spool import translated
 from raylite.policies.errors import ParameterError
-from raylite.policies.table_load import ColumnType, fold
+from raylite.policies.table_load import fold
 from raylite.router.tables import csv_layout
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.csv_cells import CellReader, Lines
 from raylite.router.tables.csv_layout import Layout
-from raylite.router.tables.csv_types import ColumnProfile, choose_notations
-from raylite.router.tables.options import ReadOptions, shown
+from raylite.router.tables.csv_separators import choose_notations
+from raylite.router.tables.csv_types import ColumnProfile
+from raylite.router.tables.options import ReadOptions, Wanted, shown
 from raylite.router.tables.target import Target, check_column_names
 from raylite.router.tables.text_files import TextFile
 from raylite.router.transfer.moving import Step
@@ -114,11 +115,8 @@ class CsvSource:
             )
         return names
 
-    def _wanted(self, name: str) -> ColumnType | None:
-        if not self._target.takes(name):
-            return ColumnType.TEXT
-        column = self._target.column(name)
-        return self._options.type_of(name) or (column.affinity if column else None)
+    def _wanted(self, name: str) -> Wanted | None:
+        return self._target.wanted(name, self._options) if self._target.takes(name) else Wanted.TEXT
 
 
 def _spool(

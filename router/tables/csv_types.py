@@ -9,27 +9,34 @@ from __future__ import annotations
 import contextlib
 import enum
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pyarrow as pa
 
-from raylite.policies.errors import ParameterError
-from raylite.policies.table_load import ColumnType
 from raylite.router.tables.arrow_batches import compute, integers
-from raylite.router.tables.batches import BLOB_PREFIX, Kinds, Values
+from raylite.router.tables.batches import Kinds, Values
+from raylite.router.tables.conversion import misfit_error, rounding_note
+from raylite.router.tables.notation import (
+    GROUPS,
+    HEX_BLOB,
+    MISSING,
+    REAL_DIGITS,
+    hex_blob,
+    is_rounded,
+    number_pattern,
+)
 from raylite.router.tables.notes import date_note
-from raylite.router.tables.options import shown
+from raylite.router.tables.options import Wanted, shown, type_option
 
-_MISSING: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
-_SPACES: Final = " \u00a0\u202f\u2009"
-_GROUPS: Final = f"{_SPACES}'’"
-"""The separators of thousands that go with either decimal separator."""
 _CODE: Final = r"^-?0\d"
 _NEARLY_NUMBER: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
-_REAL_DIGITS: Final = 17
-"""The most significant digits that are needed to write any REAL."""
-_SET_DECIMAL: Final = "Set the decimal separator with `decimal=` or `--decimal`."
+_CODEWITH_E: Final = r"^\d+(?:[eE]\d+)?$"
+_ADDRESS: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
+_ZERO_FRACTION: Final = r"^[-+]?\d+(?:[.,]000)?$"
+_MANY_DIGITS: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
+_SEPARATORS: Final = re.compile(f"[.,{GROUPS}]")
+_NUMERIC: Final = (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC)
 
 
 class Notation(enum.Enum):
@@ -43,24 +50,16 @@ class Notation(enum.Enum):
     HEX = enum.auto()
 
 
-_WITH_POINT: Final = frozenset({Notation.WHOLE_POINT, Notation.POINT})
-_WITH_COMMA: Final = frozenset({Notation.WHOLE_COMMA, Notation.COMMA})
-
-
-def _pattern(decimal: str, group: str, *, fraction: bool) -> str:
-    whole = rf"(?:\d+|[1-9]\d{{0,2}}(?:[{group}{_GROUPS}]\d{{3}})+)"
-    if not fraction:
-        return rf"^[-+]?{whole}$"
-    return rf"^[-+]?(?:(?:{whole}(?:[{decimal}]\d+)?|[{decimal}]\d+)(?:[eE][-+]?\d{{1,3}})?|[Ii]nf|Infinity)$"
-
+WITH_POINT: Final = frozenset({Notation.WHOLE_POINT, Notation.POINT})
+WITH_COMMA: Final = frozenset({Notation.WHOLE_COMMA, Notation.COMMA})
 
 _PATTERNS: Final = {
     Notation.INTEGER: r"^[-+]?\d+$",
-    Notation.WHOLE_POINT: _pattern(".", ",", fraction=False),
-    Notation.WHOLE_COMMA: _pattern(",", ".", fraction=False),
-    Notation.POINT: _pattern(".", ",", fraction=True),
-    Notation.COMMA: _pattern(",", ".", fraction=True),
-    Notation.HEX: r"^\\x(?:[0-9a-fA-F]{2})*$",
+    Notation.WHOLE_POINT: number_pattern(".", fraction=False),
+    Notation.WHOLE_COMMA: number_pattern(",", fraction=False),
+    Notation.POINT: number_pattern("."),
+    Notation.COMMA: number_pattern(","),
+    Notation.HEX: HEX_BLOB,
 }
 
 
@@ -72,17 +71,21 @@ class ColumnProfile:
         notation: The notation that `choose_notations` settled on, or None for text.
     """
 
-    def __init__(self, name: str, wanted: ColumnType | None, decimal: str | None) -> None:
+    def __init__(self, name: str, wanted: Wanted | None, decimal: str | None) -> None:
         """`wanted` is the type from the table or the caller, if there is one."""
         self.name, self.wanted = name, wanted
         self.notation: Notation | None = None
-        self.notations = set(Notation) - {".": _WITH_COMMA, ",": _WITH_POINT, None: frozenset()}[decimal]
-        if wanted in (ColumnType.TEXT, ColumnType.BLOB):
-            self.notations = {Notation.HEX} if wanted is ColumnType.BLOB else set()
-        self.must_be_numeric = wanted in (ColumnType.INTEGER, ColumnType.REAL)
-        self.values = self._rows = self._missing = self._nearly_numbers = 0
-        self.has_comma = self.has_point = False
+        self.notations = set(Notation) - {".": WITH_COMMA, ",": WITH_POINT, None: frozenset()}[decimal]
+        self.must_be_numeric = wanted in _NUMERIC
+        if self.must_be_numeric:
+            self.notations.remove(Notation.HEX)
+        elif wanted is not None:
+            self.notations = set()  # the cells are passed on as text, for the `Encoder` to convert
+        self.values = self.commas = self._rows = self._missing = self._nearly_numbers = 0
+        self.has_point = self.has_nonzero_group = False
         self._has_minus = self._has_plus = self._is_code = self._is_long = self._overflows = False
+        self._may_be_codes = self._may_be_addresses = True
+        self._lengths: set[int] = set()
         self._first = ""
         self.example = self._misfit = self._inexact = ""
 
@@ -104,6 +107,8 @@ class ColumnProfile:
         fitting = self._fitting(cleaned)
         if self.notations and not fitting:
             self._misfit = self._describe_misfit(cleaned, first_row)
+            if self.wanted is not None:
+                raise misfit_error(self.name, self.wanted, self._misfit)
         self.notations = fitting
         if not fitting:
             self._nearly_numbers += compute.sum(
@@ -124,14 +129,19 @@ class ColumnProfile:
         self._is_code = self._is_code or _any(compute.match_substring_regex(cleaned, _CODE))
         self._has_minus = self._has_minus or _any(compute.starts_with(cleaned, "-"))
         self._has_plus = self._has_plus or _any(compute.starts_with(cleaned, "+"))
-        if Notation.INTEGER not in self.notations:
-            self.has_comma = self.has_comma or _any(compute.match_substring(cleaned, ","))
+        if Notation.INTEGER in self.notations:
+            self._may_be_addresses = False
+        else:
+            self.commas += compute.sum(compute.match_substring(cleaned, ",")).as_py()
             self.has_point = self.has_point or _any(compute.match_substring(cleaned, "."))
             self.example = self.example or _cell(cleaned, _PATTERNS[Notation.INTEGER], first_row)
-        if compute.max(compute.binary_length(cleaned)).as_py() > 15:
-            for cell in cleaned.filter(
-                compute.match_substring_regex(cleaned, r"^[-+]?[^eE]{16,}$")
-            ).to_pylist():
+            self._may_be_addresses = self._may_be_addresses and _all_match(cleaned, _ADDRESS)
+            self.has_nonzero_group = self.has_nonzero_group or not _all_match(cleaned, _ZERO_FRACTION)
+        self._may_be_codes = self._may_be_codes and (_are_digits(cleaned) or _all_match(cleaned, _CODEWITH_E))
+        lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
+        self._lengths.update(lengths.values())
+        if lengths["max"] > 15 or not self.is_whole:
+            for cell in cleaned.filter(compute.match_substring_regex(cleaned, _MANY_DIGITS)).to_pylist():
                 self._observe_long(cell)
 
     def _observe_long(self, cell: str) -> None:
@@ -143,126 +153,98 @@ class ColumnProfile:
             self._overflows = self._overflows or number > (1 << 63) - (cell[0] != "-")
             if self._is_long and not self._inexact:
                 self._inexact = cell
-        elif not self._inexact and len(cell.strip("+-0.,")) > _REAL_DIGITS + 1:
-            self._inexact = cell if len(re.sub(r"\D", "", cell).strip("0")) > _REAL_DIGITS else ""
+        elif not self._inexact and (len(cell.strip("+-0.,")) > REAL_DIGITS + 1 or "e" in cell.lower()):
+            self._inexact = cell if is_rounded(_SEPARATORS.sub("", cell)) else ""
 
     def _describe_misfit(self, cleaned: Any, first_row: int) -> str:
         """Name the cell at which the last notation failed."""
         matches = {one: compute.match_substring_regex(cleaned, _PATTERNS[one]) for one in self.notations}
         last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
-        return _cell(cleaned, _PATTERNS[last], first_row)
+        cell = _cell(cleaned, _PATTERNS[last], first_row)
+        return f"{cell}, which is not a number" + (
+            " in the notation of the other rows" if len(matches) < 3 else ""
+        )
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a notation without fractions fits every cell."""
+        return bool(self.notations - {Notation.POINT, Notation.COMMA})
+
+    @property
+    def varies_in_length(self) -> bool:
+        """Whether the cells differ in length, as amounts usually do and phone numbers do not."""
+        return len(self._lengths) > 1
 
     @property
     def is_numeric(self) -> bool:
         """Whether the column can hold numbers without changing what a cell says."""
-        if not self.notations - {Notation.HEX}:
-            return False
-        is_whole = bool(self.notations - {Notation.POINT, Notation.COMMA})
-        if self._overflows or (self._is_long and not is_whole):
-            return self.wanted is ColumnType.REAL
-        is_phone_number = is_whole and self._has_plus and not self._has_minus
-        return self.must_be_numeric or (self.values > 0 and not (self._is_code or is_phone_number))
+        if self.must_be_numeric or not self.notations - {Notation.HEX}:
+            return self.must_be_numeric
+        is_too_long = self._overflows or (self._is_long and not self.is_whole)
+        is_phone_number = self.is_whole and self._has_plus and not self._has_minus
+        return self.values > 0 and not (self._is_code or is_too_long or is_phone_number or self._may_identify)
 
-    def check_wanted(self) -> None:
-        """Raise `ParameterError` if the column must be numeric, and is not."""
-        if self.must_be_numeric and self.notation is None:
-            problem = (
-                f"{self._misfit}, which is not a number" if self._misfit else "a number has too many digits"
-            )
-            raise ParameterError(
-                f"column {shown(self.name)} is {self.wanted}, but {problem}",
-                f"Correct the value, or load the column as text with {_type_option(self.name, 'TEXT')}.",
+    @property
+    def _may_identify(self) -> bool:
+        """Whether the cells are numbers that could also be IP addresses, or codes such as 12E12."""
+        return bool(self.notations and self.example) and (self._may_be_addresses or self._may_be_codes)
+
+    def notes(self) -> Iterator[str]:
+        """Yield what the user should know about the column."""
+        name = shown(self.name)
+        if self.notation is Notation.HEX:
+            yield f"Column {name} was read as BLOBs in hexadecimal, such as {shown(self._first)}."
+        elif self.notation is not None and not self._needs_converter:
+            if self._missing:
+                yield f"Column {name} has NULL in place of NA or a similar marker."
+            if self._inexact and not self.is_whole_notation:
+                yield rounding_note(self.name, self._inexact)
+        elif self.wanted is not None:
+            return
+        elif note := date_note(self.name, self._first):
+            yield note
+        elif self._misfit and not self._is_code and 2 * self._nearly_numbers >= self.values:
+            yield f"Column {name} is TEXT, because {self._misfit}."
+        elif self._may_identify and not self._is_code:
+            yield (
+                f"Column {name} is TEXT, because {self.example}, which may be a code. "
+                f"To read numbers, pass {type_option(self.name, 'REAL')}."
             )
 
-    def rounding_note(self) -> str:
-        """Return a note if a cell has more digits than its value keeps, and otherwise ""."""
-        is_real = self.notation in (Notation.POINT, Notation.COMMA) or self.wanted is ColumnType.REAL
-        if not (self._inexact and is_real):
-            return ""
-        return (
-            f"Column {shown(self.name)} has numbers such as {shown(self._inexact)}, which were rounded to about 16 "
-            f"digits. To keep all digits, load the column as text with {_type_option(self.name, 'TEXT')}."
+    @property
+    def _needs_converter(self) -> bool:
+        """Whether the column's type may change or refuse a number, so that the `Encoder` must see the text."""
+        may_have_fraction = self.wanted is Wanted.INTEGER and not self.is_whole_notation
+        return self.must_be_numeric and (
+            self._is_code or bool(self._inexact) or self._overflows or may_have_fraction
         )
 
-    def note(self) -> str:
-        """Return what the user should know about the column, or ""."""
-        name = shown(self.name)
-        if self.notation is not None:
-            return f"Column {name} has NULL in place of NA or a similar marker." if self._missing else ""
-        if self.wanted is None and (note := date_note(self.name, self._first)):
-            return note
-        if (
-            self.wanted is None
-            and self._misfit
-            and not self._is_code
-            and 2 * self._nearly_numbers >= self.values
-        ):
-            return f"Column {name} is TEXT, because {self._misfit}, which is not a number."
-        return ""
+    @property
+    def is_whole_notation(self) -> bool:
+        """Whether the chosen notation has no fractions."""
+        return self.notation not in (Notation.POINT, Notation.COMMA)
 
     def convert(self, cells: Any) -> Values:
         """Return the cells as values of the chosen notation."""
-        if self.notation is None:
-            return Values(Kinds.TEXT if cells.null_count < len(cells) else Kinds.NONE, cells.to_pylist())
+        if self.notation is None or self._needs_converter:
+            kinds = Kinds.TEXT if cells.null_count < len(cells) else Kinds.NONE
+            decimal = None if self.notation is None else "," if self.notation in WITH_COMMA else "."
+            return Values(kinds, cells.to_pylist(), decimal)
         if self.notation is Notation.HEX:
             return Values(
-                Kinds.BLOB, [None if one is None else _unhex(one) for one in _clean(cells).to_pylist()]
+                Kinds.BLOB, [None if one is None else hex_blob(one) for one in _clean(cells).to_pylist()]
             )
-        if self.notation not in _WITH_COMMA and not self._missing:
+        if self.notation not in WITH_COMMA and not self._missing:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
                 return self._numbers(cells)
-        group = "." if self.notation in _WITH_COMMA else ","
-        cells = compute.replace_substring_regex(_clean(cells), rf"^\+|[{group}{_GROUPS}]", "")
+        group = "." if self.notation in WITH_COMMA else ","
+        cells = compute.replace_substring_regex(_clean(cells), rf"^\+|[{group}{GROUPS}]", "")
         return self._numbers(compute.replace_substring(cells, ",", "."))
 
     def _numbers(self, cells: Any) -> Values:
-        if self.notation in (Notation.POINT, Notation.COMMA) or self._overflows:
+        if not self.is_whole_notation:
             return Values(Kinds.REAL, cells.cast(pa.float64()).to_pylist())
         return integers(cells.cast(pa.int64()))
-
-
-def choose_notations(columns: Sequence[ColumnProfile], delimiter: str, decimal: str | None) -> list[str]:
-    """Set the notation of each column and return notes. Raise `ParameterError` for a number such as 1,234.
-
-    Such a number has two readings. Other columns decide between them if they show the file's decimal separator.
-    """
-    numeric = [one for one in columns if one.is_numeric]
-    shows_point = any(one.has_point and one.notations == {Notation.POINT} for one in numeric)
-    shows_comma = any(one.has_comma and one.notations == {Notation.COMMA} for one in numeric)
-    notes = []
-    for column in columns:
-        if column.notations == {Notation.HEX} and column.values:
-            column.notation = Notation.HEX
-        elif column.is_numeric:
-            usable = column.notations
-            if Notation.INTEGER not in usable and decimal is None:
-                usable = _disambiguate(column, delimiter, shows_point, shows_comma)
-            column.notation = next((one for one in Notation if one in usable), None)
-            if column.notation is None:
-                notes.append(f"Column {shown(column.name)} is TEXT, because {column.example}. {_SET_DECIMAL}")
-        column.check_wanted()
-    if shows_comma and decimal is None:
-        notes.append("Commas in numbers were read as decimal separators.")
-    return notes + [note for column in columns for note in (column.note(), column.rounding_note()) if note]
-
-
-def _disambiguate(
-    column: ColumnProfile, delimiter: str, shows_point: bool, shows_comma: bool
-) -> set[Notation]:
-    with_point, with_comma = column.notations & _WITH_POINT, column.notations & _WITH_COMMA
-    if not (with_point and with_comma and (column.has_comma or column.has_point)):
-        # Digits that are grouped by points or spaces alone can be IP addresses or phone numbers.
-        is_grouped = Notation.WHOLE_COMMA in with_comma
-        return set() if is_grouped and not (column.must_be_numeric or shows_comma) else column.notations
-    if shows_point != shows_comma and (shows_point or delimiter != "," or column.has_comma):
-        return with_point if shows_point else with_comma
-    if column.has_point and delimiter != ";" and not shows_comma:
-        return with_point
-    raise ParameterError(
-        f"column {shown(column.name)} is ambiguous: {column.example}, "
-        "in which the separator can mark thousands or a fraction",
-        _SET_DECIMAL,
-    )
 
 
 def _clean(cells: Any) -> Any:
@@ -272,7 +254,7 @@ def _clean(cells: Any) -> Any:
     trimmed = compute.utf8_trim_whitespace(cells)
     if not compute.all(compute.string_is_ascii(trimmed)).as_py():
         trimmed = compute.replace_substring(trimmed, "\N{MINUS SIGN}", "-")
-    is_missing = compute.match_substring_regex(trimmed, _MISSING)
+    is_missing = compute.match_substring_regex(trimmed, MISSING)
     return (
         compute.if_else(is_missing, pa.nulls(len(cells), pa.string()), trimmed)
         if _any(is_missing)
@@ -283,10 +265,6 @@ def _clean(cells: Any) -> Any:
 def _are_digits(cells: Any) -> bool:
     """Recognize the most common kind of number without a regular expression."""
     return bool(compute.all(compute.ascii_is_decimal(cells)).as_py())
-
-
-def _unhex(cell: str) -> bytes:
-    return bytes.fromhex(cell.removeprefix(BLOB_PREFIX))
 
 
 def _all_match(cells: Any, pattern: str) -> bool:
@@ -301,7 +279,3 @@ def _cell(cells: Any, pattern: str, first_row: int) -> str:
     """Describe the first cell that does not match a pattern."""
     at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
     return f"row {first_row + at} has {shown(cells[at].as_py())}"
-
-
-def _type_option(name: str, kind: str) -> str:
-    return f"`types={{{shown(name)}: {kind!r}}}` or `--type`"

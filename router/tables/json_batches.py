@@ -11,8 +11,7 @@ from typing import Any, Final, TextIO
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Value
-from raylite.policies.table_load import ColumnType
-from raylite.router.tables.batches import BLOB_PREFIX, INTEGERS, PLAIN_TYPES, Batch, Kinds, Values
+from raylite.router.tables.batches import INTEGERS, PLAIN_TYPES, Batch, Kinds, Values
 from raylite.router.tables.notes import date_note
 from raylite.router.tables.options import ReadOptions, shown
 from raylite.router.tables.target import Target, check_column_names
@@ -24,7 +23,6 @@ _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _TOKEN_CHARACTERS: Final = 16
 """An error this near to the end of the buffer may be due to a token that the buffer cuts in two."""
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
-_HEX: Final = re.compile(r"\\x(?:[0-9a-fA-F]{2})*")
 _ENVELOPES: Final = frozenset({"data", "records", "result", "results", "rows"})
 _SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 _decode: Final = json.JSONDecoder().raw_decode
@@ -155,32 +153,21 @@ def _batches(records: Sequence[Record], target: Target, options: ReadOptions) ->
     defaults = [name for name in names if (column := target.column(name)) and column.has_default]
     for present, group in groupby(records, lambda record: [name in record for name in defaults]):
         rows, absent = list(group), {name for name, found in zip(defaults, present, strict=True) if not found}
-        yield {
-            name: _values([row.get(name) for row in rows], _is_blob(name, target, options))
-            for name in names
-            if name not in absent
-        }
+        yield {name: _values([row.get(name) for row in rows]) for name in names if name not in absent}
 
 
-def _is_blob(name: str, target: Target, options: ReadOptions) -> bool:
-    column = target.column(name)
-    return (options.type_of(name) or (column and column.affinity)) is ColumnType.BLOB
-
-
-def _values(found: list[Any], is_blob: bool) -> Values:
-    if not is_blob and PLAIN_TYPES.issuperset(map(type, found)):
+def _values(found: list[Any]) -> Values:
+    if PLAIN_TYPES.issuperset(map(type, found)):
         values = Values.of(found)
         if Kinds.LARGE not in values.kinds:
             return values
-    return Values.of([_value(one, is_blob) for one in found])
+    return Values.of([_value(one) for one in found])
 
 
-def _value(value: Any, is_blob: bool) -> Value:
+def _value(value: Any) -> Value:
     match value:
         case int():
             return int(value) if value in INTEGERS else str(value)
-        case str() if is_blob and _HEX.fullmatch(value):
-            return bytes.fromhex(value.removeprefix(BLOB_PREFIX))
         case None | float() | str():
             return value
         case _:

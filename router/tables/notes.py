@@ -25,7 +25,7 @@ def date_note(column: str, value: object) -> str:
 
 def value_notes(encoder: Encoder) -> list[str]:
     """Return notes on the values that the encoder has seen."""
-    notes = []
+    notes = list(encoder.notes.values())
     for name, kinds in encoder.kinds.items():
         if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
             notes.append(f"Column {shown(name)} has both numbers and text.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import enum
 from typing import Final
 
 import msgspec
@@ -12,6 +13,34 @@ from raylite.policies.table_load import ColumnType, fold
 
 _DELIMITER_NAMES: Final = {"tab": "\t", "\\t": "\t"}
 _SHOWN_CHARACTERS: Final = 60
+
+
+class Wanted(enum.StrEnum):
+    """What a column holds, according to its table or to the `types` option. It decides how values are read.
+
+    NUMERIC is a number with or without a fraction, as in a DECIMAL column. VECTOR is a BLOB of float32 values.
+    OTHER is any other declared type, such as DATE, for which SQLite converts text that looks like a number.
+    """
+
+    INTEGER = "INTEGER"
+    REAL = "REAL"
+    NUMERIC = "NUMERIC"
+    BOOLEAN = "BOOLEAN"
+    TEXT = "TEXT"
+    BLOB = "BLOB"
+    VECTOR = "VECTOR"
+    OTHER = "OTHER"
+
+
+NEW_COLUMN_TYPES: Final = {
+    Wanted.INTEGER: ColumnType.INTEGER,
+    Wanted.REAL: ColumnType.REAL,
+    Wanted.TEXT: ColumnType.TEXT,
+    Wanted.BLOB: ColumnType.BLOB,
+    Wanted.BOOLEAN: ColumnType.INTEGER,
+    Wanted.VECTOR: ColumnType.BLOB,
+}
+"""The values of the `types` option, each with the type that its column has in a new table."""
 
 
 class Loaded(msgspec.Struct, frozen=True):
@@ -47,9 +76,9 @@ class ReadOptions(msgspec.Struct):
 
     def __post_init__(self) -> None:
         for name, kind in self.types.items():
-            if not isinstance(kind, str) or not kind or kind.upper() not in list(ColumnType):
+            if not isinstance(kind, str) or kind.upper() not in NEW_COLUMN_TYPES:
                 raise ParameterError(
-                    f"the type of column {name!r} must be 'INTEGER', 'REAL', 'TEXT' or 'BLOB', not {kind!r}"
+                    f"the type of column {name!r} must be one of {', '.join(NEW_COLUMN_TYPES)}, not {kind!r}"
                 )
         if self.encoding is not None:
             try:
@@ -73,12 +102,17 @@ class ReadOptions(msgspec.Struct):
     @property
     def has_csv_options(self) -> bool:
         """Whether an option is set that applies only to CSV and TSV."""
-        return (self.delimiter, self.decimal, self.header, self.skip_lines) != (None, None, True, None)
+        return (self.delimiter, self.header, self.skip_lines) != (None, True, None)
 
-    def type_of(self, column: str) -> ColumnType | None:
+    def type_of(self, column: str) -> Wanted | None:
         """Return the type that the caller chose for a column, if any."""
         chosen = (kind for name, kind in self.types.items() if fold(name) == fold(column))
-        return next((ColumnType(kind.upper()) for kind in chosen), None)
+        return next((Wanted(kind.upper()) for kind in chosen), None)
+
+
+def type_option(column: str, kind: str) -> str:
+    """Show how to choose the type of a column, for a message."""
+    return f"`types={{{shown(column)}: {kind!r}}}` or `--type`"
 
 
 def shown(text: str) -> str:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 
-from raylite.policies import limits
+from raylite.policies import limits, vectors
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Value
 from raylite.policies.table_load import ColumnType, fold
-from raylite.router.tables.options import shown
+from raylite.router.tables.options import ReadOptions, Wanted, shown
 
-COLUMNS_SQL: Final = (
-    "SELECT name, type, dflt_value IS NOT NULL, hidden FROM pragma_table_xinfo(?) WHERE hidden != 1"
-)
+COLUMNS_SQL: Final = f"""
+    SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
+        SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
+        WHERE i.name GLOB '{vectors.PREFIX}*_anchor'
+    ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
 _LISTED_COLUMNS: Final = 12
 _AFFINITIES: Final = (
     (("INT",), ColumnType.INTEGER),
@@ -23,6 +26,16 @@ _AFFINITIES: Final = (
     (("BLOB",), ColumnType.BLOB),
     (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
 )
+_WANTED: Final = (
+    (re.compile(r"(?<!PO)INT(?!ERVAL)"), Wanted.INTEGER),
+    (re.compile(r"CHAR|CLOB|TEXT"), Wanted.TEXT),
+    (re.compile(r"BLOB|BINARY|BYTEA"), Wanted.BLOB),
+    (re.compile(r"REAL|FLOA|DOUB"), Wanted.REAL),
+    (re.compile(r"BOOL"), Wanted.BOOLEAN),
+    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), Wanted.NUMERIC),
+    (re.compile(r"^(?!ANY$)."), Wanted.OTHER),
+)
+"""What declared types mean. The first match counts, as in SQLite's rules of affinity."""
 
 
 class Column(msgspec.Struct, frozen=True):
@@ -32,6 +45,14 @@ class Column(msgspec.Struct, frozen=True):
     declared: str
     has_default: bool
     is_generated: bool
+    has_vector_index: bool
+
+    @property
+    def wanted(self) -> Wanted | None:
+        """What the column holds, or None if it has no type."""
+        if self.has_vector_index:
+            return Wanted.VECTOR
+        return next((kind for pattern, kind in _WANTED if pattern.search(self.declared.upper())), None)
 
     @property
     def affinity(self) -> ColumnType | None:
@@ -47,13 +68,18 @@ class Target:
         """`described` has the rows of `COLUMNS_SQL`."""
         self.table = table
         self.columns = {
-            fold(str(name)): Column(str(name), str(declared), bool(has_default), bool(hidden))
-            for name, declared, has_default, hidden in described
+            fold(str(name)): Column(str(name), str(declared), *map(bool, flags))
+            for name, declared, *flags in described
         }
 
     def column(self, name: str) -> Column | None:
         """Return the column of this name, or None if there is none."""
         return self.columns.get(fold(name))
+
+    def wanted(self, name: str, options: ReadOptions) -> Wanted | None:
+        """Return the type that decides how a column of the source is read, or None if its values decide."""
+        column = self.column(name)
+        return options.type_of(name) or (column.wanted if column else None)
 
     def takes(self, name: str) -> bool:
         """Return whether to load a column of the source. Raise `ParameterError` if the table lacks the column."""

@@ -4,6 +4,7 @@ import gzip
 import os
 import pickle
 import random
+import struct
 from types import SimpleNamespace
 
 import pyarrow as pa
@@ -160,7 +161,7 @@ def test_repeated_and_reordered_attempts_write_each_row_once(database):
         receipts.append(attempts[task % 2])
     receipts.append(worker.stage(database, from_arrow(pa.table({"n": pa.array([], pa.string())}))))
     assert tables(database) == [staging.name]
-    loaded = staging.commit(database, receipts, ReadOptions(), 60)
+    loaded = staging.commit(database, receipts, 60)
     worker.stage(database, batches([1]))  # an attempt that Ray has given up is still running
     staging.close(database)
     with pytest.raises(raylite.StatementError, match="no such table"):
@@ -181,7 +182,7 @@ def test_commit_whose_response_is_lost_is_applied_once(database, monkeypatch):
     monkeypatch.setattr(loading, "load_staged", lose_first_response)
     monkeypatch.setattr(staging_module, "_RETRY", staging_module.Backoff(0.001, 0.001))
     staging = Staging(database, "t")
-    staging.commit(database, [staging.stage(database, batches([1, 2]))], ReadOptions(), 60)
+    staging.commit(database, [staging.stage(database, batches([1, 2]))], 60)
     assert (len(calls), rows(database)) == (2, [(1,), (2,)])
 
 
@@ -192,7 +193,7 @@ def test_commit_refuses_incomplete_staging_and_only_idle_staging_is_swept(databa
     newest = Staging(database, "t")
     for staging in (idle, active):
         with pytest.raises(raylite.ParameterError, match="rows are missing"):
-            staging.commit(database, [receipt], ReadOptions(), 60)
+            staging.commit(database, [receipt], 60)
     assert tables(database) == [active.name, newest.name]
 
 
@@ -207,7 +208,7 @@ def test_commit_that_exceeds_its_timeout_is_not_repeated(database, monkeypatch):
     monkeypatch.setattr(loading, "load_staged", count_calls)
     staging = Staging(database, "t")
     with pytest.raises(raylite.errors.Interrupted, match="timeout"):
-        staging.commit(database, [staging.stage(database, batches([1]))], ReadOptions(), 1e-9)
+        staging.commit(database, [staging.stage(database, batches([1]))], 1e-9)
     assert tables(database) == [staging.name]
 
 
@@ -215,3 +216,23 @@ def test_write_dataset_refuses_a_local_system(monkeypatch):
     monkeypatch.setattr(api, "is_local", lambda: True)
     with pytest.raises(raylite.NotAllowed, match="local"):
         raylite.write_dataset(None, "shop", "t")
+
+
+def test_column_with_a_vector_index_takes_lists_of_numbers(database, tmp_path):
+    database.exec("CREATE TABLE t (id INTEGER PRIMARY KEY, e BLOB)")
+    (tmp_path / "t.jsonl").write_text('{"id": 1, "e": [0.5, 0.25, 1]}\n{"id": 2, "e": [0, 0, 1]}\n')
+    with pytest.raises(raylite.ParameterError, match=r"list of numbers.*'VECTOR'"):
+        database.load("t", tmp_path / "t.jsonl")
+    database.create_vector_index("t", "e", dimensions=3)
+    database.load("t", tmp_path / "t.jsonl")
+    assert rows(database) == [(1, struct.pack("<3f", 0.5, 0.25, 1)), (2, struct.pack("<3f", 0, 0, 1))]
+    database.drop_vector_index("t", "e")
+
+
+def test_staged_rows_are_converted_to_the_types_of_their_columns(database):
+    staging = Staging(database, "t", ReadOptions(types={"n": "INTEGER"}))
+    with pytest.raises(raylite.ParameterError, match="column 'n' is INTEGER"):
+        staging.stage(database, batches(["many"]))
+    loaded = staging.commit(database, [staging.stage(database, batches([one])) for one in ("07", "08")], 60)
+    assert rows(database) == [(7,), (8,)]
+    assert ["leading zeros" in note for note in loaded.notes] == [True]
