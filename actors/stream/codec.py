@@ -29,6 +29,8 @@ EMPTY: Final = 3
 """A reply without a payload: the request was taken, there is nothing to say."""
 PING: Final = 4
 PONG: Final = 5
+GOAWAY: Final = 6
+"""The last frame of an actor that stops. No request above the frame's number has run, or ever will."""
 HELLO: Final = 16
 WELCOME: Final = 17
 PROOF: Final = 18

@@ -7,6 +7,9 @@ one turn of the event loop, requests and replies alike, leaves in one write.
 Bounds: a side has at most CONNECTION_REQUESTS requests waiting at its peer, and a peer reads no further above that. So
 a side that keeps to it always reads, and two full connections cannot block each other. While the peer does
 not read, replies are held back. Everything here belongs to the event loop's thread.
+
+An orderly stop ends with a GOAWAY frame, as in HTTP/2. The frame names the last request that the handler got, so the
+peer can safely send its later requests elsewhere. A crash leaves the outcome of all pending requests unknown.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import msgspec
 from raylite.actors.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
     EMPTY,
+    GOAWAY,
     HEADER,
     PING,
     PONG,
@@ -36,7 +40,7 @@ from raylite.actors.stream.codec import (
     from_failure,
     to_failure,
 )
-from raylite.actors.stream.hello import Peer
+from raylite.actors.stream.hello import STOPPED, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
 from raylite.policies.query import Failure
@@ -178,6 +182,13 @@ class Outgoing:
             except RuntimeError:  # uvloop's, of one that is closed: who waits is told next
                 return
 
+    def flush_now(self) -> None:
+        """Hand everything queued to the transport, without the rest of its delay."""
+        self._buffer = bytearray().join([*(data for _, _, data in self._distant), self._buffer])
+        self._distant.clear()
+        self._delay, self.distant_bytes = 0.0, 0
+        self.flush()
+
     def stop(self) -> None:
         """Send nothing more; what is delayed is lost."""
         self._buffer.clear()
@@ -223,22 +234,24 @@ _Waiting = OnReply | asyncio.Future[Payload | None]
 class Connection(asyncio.Protocol):
     """A connection to `peer`; made by `connect` or a `Server`.
 
-    Errors of a request: `Unreachable`, `Overloaded`, `LimitExceeded`, `ParameterError` from here mean that no byte of
-    it left; `NoReply` that it may have been received; all others are what the peer answered. Once closed, for
+    Errors of a request: `Unreachable`, `Overloaded`, `LimitExceeded`, `ParameterError` from here mean that the
+    peer did not run it; `NoReply` that it may have; all others are what the peer answered. Once closed, for
     good. on_crash: gets what a handler or callback raised that is no raylite error, after the connection has ended.
 
     under_way: requests of the peer whose replies have not been sent yet.
+    lingers: whether `shut_down` waits for the peer to close first. A socket that closes while requests still arrive
+    is reset, and the peer may then lose the last replies and the GOAWAY.
     """
 
     def __init__(
         self, transport: asyncio.Transport, frames: Frames, peer: Peer, handler: Handler, on_crash: OnCrash,
         *, cork: Cork, delay: float = 0.0,
     ) -> None:  # fmt: skip
-        self.peer, self.under_way = peer, 0
+        self.peer, self.under_way, self.lingers = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
         self._transport, self._frames, self._handler, self._on_crash = transport, frames, handler, on_crash
         self._cork, self._outgoing = cork, Outgoing(loop, transport, cork, delay)
-        self._number = 0
+        self._number = self._last_handled = 0
         self._replies: dict[int, _Waiting] = {}
         self._pongs: dict[int, asyncio.Future[None]] = {}
         self._unsent: deque[tuple[int, Payload | None, int]] = deque()
@@ -358,6 +371,9 @@ class Connection(asyncio.Protocol):
         def reject(connection: Connection, payload: Payload) -> None:
             raise Unreachable(actor, reason)
 
+        if not self._is_fenced:
+            while self._unsent:
+                self._send_reply(*self._unsent.popleft())
         self._handler, self._is_fenced = reject, True
 
     def refused(self, reason: str) -> None:
@@ -385,8 +401,16 @@ class Connection(asyncio.Protocol):
         await self.wait_stopped()
 
     def shut_down(self) -> None:
-        """Close the connection, and cancel the coroutines of its handlers except the calling one."""
-        self.close("the connection was closed for a shutdown")
+        """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
+        if self._reason is None:
+            self._outgoing.queue(GOAWAY, self._last_handled)
+            self._outgoing.flush_now()
+            self._end("the connection was closed for a shutdown")
+            if not self.lingers:
+                self._transport.close()
+            elif not self._reading:
+                self._transport.resume_reading()
+            self._linger = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
         for task in self._other_tasks():
             task.cancel()
 
@@ -399,8 +423,9 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Bytes arrived."""
-        self._frames.feed(data)
-        self.read()
+        if self._reason is None:
+            self._frames.feed(data)
+            self.read()
 
     def pause_writing(self) -> None:
         """The transport is full."""
@@ -441,6 +466,10 @@ class Connection(asyncio.Protocol):
                 elif kind == PING:
                     self.under_way += 1
                     self._reply(number, None, PONG)
+                elif kind == GOAWAY:
+                    self._outgoing.sent = min(self._outgoing.sent, number)
+                    self.abort(STOPPED)
+                    break
                 else:
                     raise Violation(f"unexpected frame kind {kind}")
                 if self.under_way > limits.CONNECTION_REQUESTS:
@@ -506,6 +535,8 @@ class Connection(asyncio.Protocol):
 
     def _serve(self, number: int, message: Payload) -> None:
         self.under_way += 1
+        if not self._is_fenced:
+            self._last_handled = number
         try:
             answer = self._handler(self, message)
         except Error as error:
@@ -543,7 +574,10 @@ class Connection(asyncio.Protocol):
             return
         if self._outgoing.paused:
             self._unsent.append((number, reply, kind))
-            return
+        else:
+            self._send_reply(number, reply, kind)
+
+    def _send_reply(self, number: int, reply: Payload | None, kind: int) -> None:
         if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
             reply = to_failure(stopped_before_reply())
         if reply is None and kind == REPLY:
@@ -573,7 +607,7 @@ class Connection(asyncio.Protocol):
         self._on_crash(error)
 
     def _end(self, reason: str) -> None:
-        """All that waits gets an error: `Unreachable` if no byte of it left, else `NoReply`."""
+        """All that waits gets an error: `Unreachable` if the peer cannot have run it, else `NoReply`."""
         self._reason, sent = reason, self._outgoing.sent
         self._frames = Frames(0)
         self._outgoing.stop()

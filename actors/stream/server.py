@@ -236,7 +236,9 @@ class Server:
             trunk.on_closed(lambda: self._trunks.pop(trunk))
             trunk.read()
         else:
-            self._local.open(party, transport, frames, peer).read()
+            connection = self._local.open(party, transport, frames, peer)
+            connection.lingers = True
+            connection.read()
 
     def find(self, actor: str) -> Party | None:
         """Return the server's own actor or one of its guests, unless it is fenced."""

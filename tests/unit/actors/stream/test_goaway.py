@@ -1,0 +1,87 @@
+"""An orderly stop tells the peer which of its requests have not run."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+from tests.unit.actors.stream.test_stream import accepted, agree, pair
+from tests.unit.stream_world import LOOPS, append, run_on, until
+
+from raylite.actors.core.messages import Appended
+from raylite.policies import limits
+from raylite.policies.errors import NoReply, Unreachable
+from raylite.policies.query import Mode, Query, Statement
+
+
+@pytest.fixture(params=LOOPS)
+def run(request):
+    return partial(run_on, request.param)
+
+
+@pytest.mark.parametrize("distance", [None, lambda one, other: 0.02])
+def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
+    async def body():
+        async with pair(lambda *_: asyncio.Future(), distance=distance) as (connection, server):
+            other, results = await accepted(server), []
+            connection.post(append(1), results.append)
+            await until(lambda: other.under_way == 1)
+            connection.post(append(2), results.append)
+            connection._outgoing.flush_now()
+            other.shut_down()
+            await until(lambda: len(results) == 2)
+            assert [type(one) for one in results] == [NoReply, Unreachable]
+
+    run(body)
+
+
+def test_peer_that_writes_before_it_reads_still_gets_the_goaway(run):
+    async def body():
+        async with pair(agree) as (connection, server):
+            other, results = await accepted(server), []
+            connection._transport.pause_reading()
+            other.shut_down()
+            for number in range(3):
+                await asyncio.sleep(0.001)
+                connection.post(append(number), results.append)
+                connection._outgoing.flush()
+            connection._transport.resume_reading()
+            await until(lambda: len(results) == 3)
+            assert [type(one) for one in results] == [Unreachable] * 3
+
+    run(body)
+
+
+def test_stop_ends_although_the_peer_never_closes(run, monkeypatch):
+    monkeypatch.setattr(limits, "CLOSE_SECONDS", 0.01)
+
+    async def body():
+        async with pair(agree) as (connection, server):
+            await accepted(server)
+            connection._transport.pause_reading()
+            await server.stop()
+            assert connection.is_open
+
+    run(body)
+
+
+def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
+    large = Query("db", Mode.RUN, (Statement("", (bytes(32 * limits.WRITE_BUFFER_BYTES),)),), "", 1.0, True)
+
+    def handler(connection, message):
+        return large if message.number == 1 else agree(connection, message)
+
+    async def body():
+        async with pair(handler) as (connection, server):
+            other = await accepted(server)
+            connection._transport.pause_reading()
+            first, second = connection.start(append(1)), connection.start(append(2))
+            await until(lambda: other._unsent)
+            other.fence("actor", "stopped")
+            other.shut_down()
+            connection._transport.resume_reading()
+            assert await first == large
+            assert isinstance(await second, Appended)
+
+    run(body)
