@@ -22,10 +22,12 @@ from raylite.policies.errors import (
     NotAllowed,
     OutcomeUnknown,
     ParameterError,
+    PartlyApplied,
     TransactionLost,
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
+from raylite.router.client.after_commit import denial_in
 from raylite.router.client.askers import Asker
 from raylite.router.client.calls.api import AsyncCalls
 from raylite.router.client.deprecated import answer_mode
@@ -121,8 +123,11 @@ class TransactionAsker:
     The first query begins the transaction. The session sees every state that the transaction sees.
 
     `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_commits` is
-    true once COMMIT was sent. `_callers` counts the tasks that hold or await `_lock`.
+    true once COMMIT was sent. `_callers` counts the tasks that hold or await `_lock`. `_has_applied` tells whether
+    COMMIT has applied any write, and is None while that is unknown.
     """
+
+    _has_applied: bool | None = False
 
     def __init__(self, session: SessionAsker) -> None:
         self.router, self._seconds, self._session = session.router, session.seconds, session
@@ -195,6 +200,8 @@ class TransactionAsker:
 
     async def commit(self, seconds: float | None) -> None:
         """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
+        if self.is_over and self._has_applied is None:
+            raise OutcomeUnknown(self.database_name, "an earlier commit of this transaction got no response")
         try:
             if self._steps or self.is_over or self._lost:
                 await self.ask(Mode.COMMIT, (Statement("COMMIT"),), seconds)
@@ -204,6 +211,16 @@ class TransactionAsker:
             ):  # the transaction was already lost, or the commit timed out before it was sent
                 self._leave()
             self.is_over = True
+
+    def check_outcome(self, raised: BaseException | None) -> None:
+        """Raise another error if the one that ends the transaction's block would deny the writes of its commit."""
+        if self._has_applied is False or (denial := denial_in(raised)) is None:
+            return
+        if self._has_applied is None:
+            reason = f"the transaction's commit got no response, and a later call failed: {denial.summary}"
+            raise OutcomeUnknown(self.database_name, reason) from raised
+        kept = "The transaction was committed before this error."
+        raise PartlyApplied(type(denial).__name__, denial.summary, kept) from raised
 
     def roll_back(self) -> None:
         """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
@@ -236,16 +253,18 @@ class TransactionAsker:
             raise self._lost.with_traceback(None)
         self._lost = self._interrupted  # it stands unless a response arrives
         self._commits = mode is Mode.COMMIT
+        self._has_applied = None if self._commits else False
         reply, request = None, None
         try:
             request = self.router.begin(self._query(mode, statements, seconds))
             reply = await request.reply
             self._session.saw(reply.answer.bookmark)
             asked = asked_of(reply)
+            self._has_applied = self._commits and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
                 self._session.recalls = recalled(request.query, asked.answer, self._session.recalls)
         except Invalid:
-            self._lost = None
+            self._lost, self._has_applied = None, False
             if (
                 reply is None and self._steps == 1
             ):  # nothing was sent, so the next query begins the transaction
@@ -263,7 +282,7 @@ class TransactionAsker:
                 self._session.lose(request.query)
                 self._leave()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
-            is_first = self._steps == 1
+            is_first, self._has_applied = self._steps == 1, False
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._leave()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
@@ -309,8 +328,8 @@ class AsyncTransaction(AsyncQueries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self.is_over:
-            return
-        if kind is None:
+            self._asker.check_outcome(error)
+        elif kind is None:
             await self.commit()
         else:
             self.leave()

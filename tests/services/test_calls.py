@@ -188,10 +188,40 @@ def test_explicit_commit_keeps_the_writes_of_a_function_that_raises(db):
         tx.commit()
         tx.execute("SELECT 1")
 
-    with pytest.raises(raylite.ParameterError, match="after its commit") as raised:
+    with pytest.raises(raylite.PartlyApplied, match="after its commit") as raised:
         db.call(work)
-    assert isinstance(raised.value.__cause__, raylite.PartlyApplied)
+    assert isinstance(raised.value.__cause__, raylite.ParameterError)
+    assert "Nothing was applied" not in str(raised.value)
     assert balance(db) == 90
+
+
+@pytest.mark.parametrize(
+    ("wrap", "expected"),
+    [
+        (lambda error: error, raylite.PartlyApplied),
+        (lambda error: raylite.Unreachable("the bank", error.summary), raylite.PartlyApplied),
+        (lambda error: ExceptionGroup("", [KeyError(), ExceptionGroup("", [error])]), raylite.PartlyApplied),
+        (lambda error: Overdrawn(1, error.code), Overdrawn),
+    ],
+    ids=["raised again", "wrapped", "in a group", "own exception"],
+)
+def test_error_that_a_function_raises_after_its_commit_does_not_deny_the_writes(db, wrap, expected):
+    def work(tx):
+        withdraw(tx, 9)
+        try:
+            tx.execute("INSERT INTO accounts VALUES (1, 0)")
+        except raylite.ConstraintError as error:
+            tx.commit()
+            raise wrap(error) from error
+
+    with pytest.raises(expected):
+        db.call(work)
+    assert balance(db) == 90
+
+
+def test_error_after_a_commit_without_writes_arrives_unchanged(db):
+    with pytest.raises(raylite.ParameterError, match="after its commit"):
+        db.call(lambda tx: (tx.execute("SELECT 1"), tx.commit(), tx.execute("SELECT 1")))
 
 
 def test_function_cannot_hide_a_rollback_by_sqlite(db):

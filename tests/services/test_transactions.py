@@ -24,6 +24,7 @@ from raylite.policies.errors import (
     LimitExceeded,
     NotAllowed,
     ParameterError,
+    PartlyApplied,
     StatementError,
     TransactionLost,
 )
@@ -137,6 +138,34 @@ def test_what_is_over_takes_no_more(shop: Database) -> None:
             take(tx)
         with pytest.raises(ParameterError, match="cannot be used after its commit or rollback"):
             tx.commit()
+    assert left(shop) == 4
+
+
+def test_error_that_ends_a_block_after_its_commit_does_not_deny_the_writes(shop: Database) -> None:
+    def work(tx, first):
+        first(tx)
+        tx.commit()
+        left(tx)
+
+    with (
+        pytest.raises(PartlyApplied, match="The transaction was committed") as raised,
+        shop.transaction() as tx,
+    ):
+        work(tx, take)
+    assert isinstance(raised.value.__cause__, ParameterError)
+    with pytest.raises(ParameterError), shop.transaction() as tx:
+        work(tx, left)
+    assert left(shop) == 4
+
+
+def test_run_transaction_does_not_repeat_a_function_that_has_committed(shop: Database) -> None:
+    def work(tx):
+        take(tx)
+        tx.commit()
+        raise TransactionLost("another database", "its primary failed")
+
+    with pytest.raises(PartlyApplied, match="its primary failed"):
+        shop.run_transaction(work)
     assert left(shop) == 4
 
 

@@ -16,6 +16,7 @@ from raylite.policies import limits
 from raylite.policies.calls import PYTHON, Call, CallFailure, Returned, label
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
 from raylite.policies.query import Answer, Mode, Statement
+from raylite.router.client.after_commit import denial_in
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
 from raylite.router.client.calls.pickling import PLAIN_TYPES, dump_request
@@ -89,6 +90,8 @@ class FunctionCall:
             if isinstance(answer, CallFailure):
                 _print(answer.returned)
                 if (raised := _exception(answer.returned.pickled)) is not None:
+                    if error.may_have_applied and denial_in(raised) is not None:
+                        raise error from raised
                     raise raised from error
             raise error
         returned = Returned.from_rows(answer.results[0])

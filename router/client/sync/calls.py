@@ -49,6 +49,7 @@ class Calls(Blocking):
             UnsupportedVersion: The primary's node has another minor version of Python.
             Unavailable: The call could not run. Nothing was applied, so a retry is safe.
             OutcomeUnknown: The transaction may or may not have been committed.
+            PartlyApplied: The function called `commit`, and then failed with one of raylite's errors.
             OutcomeNotKept: The transaction was committed, but its result was lost and was too large to send again.
 
         Example:

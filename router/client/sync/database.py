@@ -198,6 +198,7 @@ class Database(Feed, Calls):
         Raises:
             TransactionLost: Every attempt within `timeout` was rolled back.
             OutcomeUnknown: The last attempt may or may not have been committed.
+            PartlyApplied: The function called `commit`, and then failed with one of raylite's errors.
 
         Example:
             ```python

@@ -30,6 +30,9 @@ class Transaction(Queries):
     uses `OR ROLLBACK`. raylite rolls back the whole transaction after a failover, after 60 seconds in total, or after
     10 idle seconds. The next statement or the commit then raises `TransactionLost`. Use `Database.run_transaction` to
     retry such a transaction automatically. Only the commit can raise `OutcomeUnknown`.
+
+    If the block calls `commit` and then fails with an `Error` that reports that nothing was applied, the block raises
+    `PartlyApplied` instead, or `OutcomeUnknown` if the commit's outcome is unknown.
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
@@ -51,8 +54,8 @@ class Transaction(Queries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._inner.is_over:
-            return
-        if kind is None:
+            self._inner.asker.check_outcome(error)
+        elif kind is None:
             self.commit()
         else:
             self.rollback()

@@ -11,7 +11,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
-from raylite.policies.errors import OutcomeUnknown, Overloaded, TransactionLost
+from raylite.policies.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
 from raylite.policies.system import primary_name
 from raylite.router.client.sessions import AsyncTransaction
 
@@ -140,5 +140,38 @@ def test_open_transaction_allows_reads_and_queues_writes_in_order() -> None:
         await asyncio.gather(*writes)
         found = await database.prepare("SELECT n FROM t ORDER BY rowid").raw()
         assert [row[0] for row in found] == [0, 1, *range(10, 20)]
+
+    used(use)
+
+
+def test_async_run_transaction_does_not_repeat_a_function_that_has_committed():
+    async def work(tx):
+        await insert(tx, 1)
+        await tx.commit()
+        raise TransactionLost("another database", "its primary failed")
+
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        with pytest.raises(PartlyApplied):
+            await database.run_transaction(work)
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+def test_errors_after_an_unanswered_commit_do_not_deny_the_writes():
+    async def work(tx):
+        await insert(tx, 1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(tx.commit(), 0.0001)
+        with pytest.raises(OutcomeUnknown, match="an earlier commit"):
+            await tx.commit()
+        await insert(tx, 2)
+
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        with pytest.raises(OutcomeUnknown, match="a later call failed"):
+            await database.run_transaction(work)
+        assert await rows(database) == [1]
 
     used(use)
