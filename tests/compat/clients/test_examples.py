@@ -79,8 +79,7 @@ def test_wrangler_dev(gateways: Gateways, tmp_path: Path) -> None:
         "--inspector-port",
         "0",
     ]
-    quiet = {"WRANGLER_SEND_METRICS": "false", "WRANGLER_HIDE_BANNER": "true", "CI": "true"}
-    with running(wrangler, port, tmp_path, **quiet):
+    with running(wrangler, port, tmp_path, CI="true"):
         url = f"http://127.0.0.1:{port}"
         _, bookmark = call("POST", url, {"name": "ada", "said": "hello"})
         found, _ = call("GET", url, bookmark=bookmark)

@@ -51,7 +51,7 @@ def test_drizzle(gateways: Gateways, tmp_path: Path) -> None:
 def test_prisma(gateways: Gateways, tmp_path: Path) -> None:
     # Prisma looks for an engine that only its migrations need, and that it would download.
     prisma = (MODULES / "prisma/build/index.js", "generate", "--schema", "schema.prisma")
-    node(*prisma, PRISMA_SCHEMA_ENGINE_BINARY="/bin/true", CHECKPOINT_DISABLE="1")
+    node(*prisma, PRISMA_SCHEMA_ENGINE_BINARY="/bin/true")
     (compiler,) = (HERE / "built/prisma/internal").glob("*.wasm")
     shutil.copy(compiler, tmp_path)
     embedded = f'(name = "{compiler.name}?module", wasm = embed "{compiler.name}")'

@@ -49,8 +49,6 @@ class Wrangler:
             "CLOUDFLARE_API_BASE_URL": f"{gateways.url()}/client/v4",
             "CLOUDFLARE_API_TOKEN": gateways.token,
             "CLOUDFLARE_ACCOUNT_ID": ACCOUNT,
-            "WRANGLER_SEND_METRICS": "false",
-            "WRANGLER_HIDE_BANNER": "true",
             "CI": "true",
             "HOME": str(folder),
         }
