@@ -226,11 +226,16 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         decimal: str | None = None,
         header: bool = True,
         skip_lines: int | None = None,
+        quotes: bool | None = None,
+        key: str | None = None,
+        sheet: str | None = None,
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Loaded:
         """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
-        options = ReadOptions(kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines)
+        options = ReadOptions(
+            kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
+        )
         return await loading.load(self, table, source, options, progress, timeout)
 
     async def create_vector_index(

@@ -73,6 +73,9 @@ class ReadOptions(msgspec.Struct):
     decimal: str | None = None
     header: bool = True
     skip_lines: int | None = None
+    quotes: bool | None = None
+    key: str | None = None
+    sheet: str | None = None
 
     def __post_init__(self) -> None:
         for name, kind in self.types.items():
@@ -98,11 +101,14 @@ class ReadOptions(msgspec.Struct):
             raise ParameterError(f"the decimal separator must be '.' or ',', not {self.decimal!r}")
         if self.skip_lines is not None and not (isinstance(self.skip_lines, int) and self.skip_lines >= 0):
             raise ParameterError(f"the number of lines to skip must be 0 or more, not {self.skip_lines!r}")
+        for option, value in (("key", self.key), ("sheet", self.sheet)):
+            if not isinstance(value, str | None):
+                raise ParameterError(f"the {option} must be a name, not {value!r}")
 
     @property
     def has_csv_options(self) -> bool:
         """Whether an option is set that applies only to CSV and TSV."""
-        return (self.delimiter, self.header, self.skip_lines) != (None, True, None)
+        return (self.delimiter, self.header, self.skip_lines, self.quotes) != (None, True, None, None)
 
     def type_of(self, column: str) -> Wanted | None:
         """Return the type that the caller chose for a column, if any."""
