@@ -66,27 +66,35 @@ class FeedEngine(Engine):
             super()._run_within(query)
 
     def _run_one(self, statement: Statement) -> None:
-        with self._feed.watching(statement.sql):
+        with self._watching(statement.sql):
             super()._run_one(statement)
 
     def _run_script(self, sql: str) -> None:
-        if not self._feed.refresh():
+        if self._feed.refresh():
+            self._run_watched_script(sql)
+        else:
             super()._run_script(sql)
-            return
+
+    def _run_watched_script(self, sql: str) -> None:
         self._points.is_schema_checked = False
         self._trace.text(sql)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for statement in _split(sql):
             self._feed.start_transaction()
-            with self._recorded(statement), self._feed.watching(statement):
+            recorded = self._recorded(statement) if self._feed.may_be_on else contextlib.nullcontext()
+            with recorded, self._watching(statement):
                 self._trace.take(self._cursor.execute(statement, can_cache=False))
                 if self._trace.running:
                     self._trace.finish()
 
     def _run_file_statement(self, sql: str) -> None:
         """Run one statement in the transaction of a file. The caller flushes the feed before it commits."""
-        with self._feed.watching(sql):
+        with self._watching(sql):
             super()._run_script(sql)
+
+    def _watching(self, sql: str) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a user's statement runs, unless it is cached or part of an unwatched script."""
+        return self._feed.watching(sql)
 
     def _may_keep_a_part(self, query: Query) -> bool:
         """A schema statement can still be rejected after SQLite has run it."""
@@ -100,14 +108,20 @@ class FeedEngine(Engine):
 
     @contextlib.contextmanager
     def _recorded(self, sql: str) -> Generator[None]:
-        """Flush the feed after the block. If no transaction is open, give the statement `sql` one of its own."""
+        """Flush the feed after the block, in the transaction of the statement `sql`."""
+        with self._atomic(sql):
+            yield
+            self._feed.flush()
+
+    @contextlib.contextmanager
+    def _atomic(self, sql: str) -> Generator[None]:
+        """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
         needs_transaction = not self._connection.in_transaction and first_word(sql) in _WRITE_WORDS
         before = len(self._trace.done)
         if needs_transaction:
             self._internal.once(BEGIN)
         try:
             yield
-            self._feed.flush()
             if needs_transaction:
                 self._internal.once(COMMIT)
         except CAUGHT:

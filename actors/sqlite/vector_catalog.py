@@ -25,6 +25,12 @@ _OF_COLUMN: Final = f"""
     SELECT {_FIELDS}, ?1, c.name
     FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS} AS b CROSS JOIN pragma_index_info(i.name) AS c
     WHERE i.name = {_ANCHOR} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
+_REQUEST_FIELDS: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+    dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
+"""The casts avoid the decoding of text that is not UTF-8."""
+_REQUEST_FOR: Final = (
+    f"SELECT {_REQUEST_FIELDS}, NULL FROM {REQUESTS} WHERE table_name = ? AND column_name = ?"
+)
 _EXISTS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
 
 
@@ -98,12 +104,19 @@ def requests(
     """Return the waiting requests, the oldest first. Any writer can add one, so a malformed request is None."""
     if not has_table(connection, REQUESTS):
         return []
-    # The casts avoid the decoding of text that is not UTF-8.
-    texts = "CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB)"
-    numbers = "dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {texts}, {numbers}, {model} FROM {REQUESTS} ORDER BY rowid LIMIT {limit}"
+    sql = f"SELECT {_REQUEST_FIELDS}, {model} FROM {REQUESTS} ORDER BY rowid LIMIT {limit}"
     return [_request(row) for row in connection.execute(sql, can_cache=False)]
+
+
+def request_for(connection: Connection, table: str, column: str) -> IndexRequest | None:
+    """Return the waiting request to create a column's index, without its model.
+
+    Raises:
+        apsw.SQLError: The database has no table of requests.
+    """
+    found = [_request(row) for row in connection.execute(_REQUEST_FOR, (table, column))]
+    return next((one for one in found if one is not None and one.dimensions), None)
 
 
 def _request(row: Row) -> IndexRequest | None:

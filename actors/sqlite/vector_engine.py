@@ -1,14 +1,24 @@
-"""Run the steps of the vector indexer on the write connection."""
+"""Run the steps of the vector indexer on the write connection, and adapt the indexes to schema changes."""
 
 from __future__ import annotations
 
+import contextlib
+import re
+from collections.abc import Generator
+from typing import Final
+
+from raylite.actors.sqlite.authorizer import changes_triggers
 from raylite.actors.sqlite.errors import CAUGHT
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
 from raylite.actors.sqlite.table_load import TableEngine
 from raylite.actors.sqlite.vector_indexer import VectorIndexer
 from raylite.policies.errors import Error
-from raylite.policies.query import Mode
+from raylite.policies.query import Mode, Query
+from raylite.policies.sql_tokens import first_word
+from raylite.policies.vectors import PREFIX
+
+_MAY_AFFECT_INDEXES: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 
 
 class VectorEngine(TableEngine):
@@ -49,3 +59,35 @@ class VectorEngine(TableEngine):
         self._trace.end()
         self._connection.set_last_insert_rowid(row_id)
         return Execution([], self._commits.settle(), problem)
+
+    def _run_script(self, sql: str) -> None:
+        if (self.vectors.is_used or PREFIX in sql) and _MAY_AFFECT_INDEXES.search(sql):
+            self._feed.refresh()
+            self._run_watched_script(sql)
+        else:
+            super()._run_script(sql)
+
+    def _watching(self, sql: str) -> contextlib.AbstractContextManager[None]:
+        if self.vectors.is_used and _affects_indexes(sql):
+            return self._following_schema(sql)
+        return super()._watching(sql)
+
+    @contextlib.contextmanager
+    def _following_schema(self, sql: str) -> Generator[None]:
+        """Adapt the indexes in the statement's transaction, so that no write meets outdated triggers."""
+        with self._atomic(sql), super()._watching(sql):
+            with self.vectors.trusted():
+                requested = self._indexer.requested_columns()
+            yield
+            with self.vectors.trusted():
+                self._indexer.follow_schema(requested)
+
+    def _may_keep_a_part(self, query: Query) -> bool:
+        """Adapting the indexes can fail after SQLite has run the statement."""
+        return super()._may_keep_a_part(query) or (
+            self.vectors.is_used and _affects_indexes(query.statements[0].sql)
+        )
+
+
+def _affects_indexes(sql: str) -> bool:
+    return first_word(sql) == "ALTER" or changes_triggers(sql)

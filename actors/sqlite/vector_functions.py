@@ -25,6 +25,7 @@ from raylite.policies.vectors import (
     MIN_OVERSAMPLING,
     PREFIX,
     TUNED_K,
+    IndexRequest,
     describe_mismatch,
 )
 
@@ -40,7 +41,7 @@ class VectorFunctions:
     """The vector functions of one connection.
 
     Attributes:
-        is_used: Whether the database has vector indexes. Only a writer sets it.
+        is_used: Whether the database may have vector indexes, or requests for them. Only a writer uses it.
         is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
         set_profiling: Switches the connection's profile callback on or off. The tracer provides it.
     """
@@ -65,7 +66,8 @@ class VectorFunctions:
         """Check a user's statement before it runs, and note whether it can concern an index."""
         if PREFIX in sql.lower():
             check_statement(sql, readonly=cursor.is_readonly)
-            self.is_due = self.is_due or not cursor.is_readonly
+            if not cursor.is_readonly:
+                self.is_used = self.is_due = True
         elif self.is_used and self._authorizer.schema:
             self.is_due = True
 
@@ -88,8 +90,15 @@ class VectorFunctions:
             return msgspec.json.encode(vector_catalog.indexes(self._connection)).decode()
 
     def _metric(self, table: Value, column: Value) -> str | None:
-        build = self._current_build(table, column)
-        return build.metric if build else None
+        index = self._current_build(table, column) or self._waiting_request(table, column)
+        return index.metric if index else None
+
+    def _waiting_request(self, table: Value, column: Value) -> IndexRequest | None:
+        try:
+            with self.trusted():
+                return vector_catalog.request_for(self._connection, str(table), str(column))
+        except apsw.SQLError:
+            return None
 
     def _current_build(self, table: Value, column: Value) -> Build | None:
         """Return the newest complete build of a column, or else the one in progress."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, cast
 
 import apsw
@@ -28,6 +29,16 @@ _COLUMN: Final = """SELECT t.name, c.name FROM pragma_table_list(?1) AS t, pragm
     WHERE t.type = 'table' AND NOT t.wr AND c.name = ?2 COLLATE NOCASE
     AND NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)"""
 _LISTED: Final = "IN (SELECT value FROM json_each(?))"
+_REQUESTED_COLUMNS: Final = f"""SELECT r.rowid, t.rowid, c.cid, (SELECT count(*) FROM pragma_table_xinfo(t.name))
+    FROM {REQUESTS} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
+    WHERE t.type = 'table' AND r.table_name = t.name AND r.column_name = c.name"""
+_RENAME_REQUEST: Final = f"""UPDATE OR REPLACE {REQUESTS} AS r SET table_name = t.name, column_name = c.name
+    FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
+    WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM pragma_table_xinfo(t.name)) = ?4
+    AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
+
+RequestedColumn = Row
+"""What a rename leaves unchanged: the table's rowid in the schema, the column's number, and the number of columns."""
 
 
 class VectorIndexer:
@@ -39,6 +50,7 @@ class VectorIndexer:
         self._unreadable: dict[int, str] = {}
         self._repaired: set[tuple[bytes, bytes]] = set()
         self._turn = 0
+        self._has_current_triggers = False
 
     def has_catalog(self) -> bool:
         """Return whether the database has an index or a request for one."""
@@ -53,6 +65,8 @@ class VectorIndexer:
         builds = vector_catalog.builds(self._connection)
         if (obsolete := next((one for one in builds if _is_obsolete(one, builds)), None)) is not None:
             self._drop(obsolete)
+        elif (outdated := self._outdated(builds)) is not None:
+            self._recover(outdated, builds)
         elif waiting := vector_catalog.requests(self._connection, limit=1):
             self._run(f"DELETE FROM {REQUESTS} WHERE rowid = (SELECT min(rowid) FROM {REQUESTS})")
             if waiting[0] is not None:
@@ -68,6 +82,41 @@ class VectorIndexer:
                 self._run(f"DROP TABLE IF EXISTS {table}")
             return False
         return True
+
+    def requested_columns(self) -> dict[int, RequestedColumn]:
+        """Return the column of each waiting request by the request's rowid. See `follow_schema`."""
+        if not vector_catalog.has_table(self._connection, REQUESTS):
+            return {}
+        return {cast("int", row[0]): row[1:] for row in self._run(_REQUESTED_COLUMNS)}
+
+    def follow_schema(self, requested: dict[int, RequestedColumn]) -> None:
+        """Adapt the indexes to a user's statement that has renamed something or created a trigger.
+
+        Args:
+            requested: The result of `requested_columns` before the statement.
+        """
+        for rowid, column in requested.items():
+            self._run(_RENAME_REQUEST, rowid, *column)
+        for build in vector_catalog.builds(self._connection):
+            if build.table:
+                self._run_all(vector_schema.trigger_statements(self._connection, build))
+
+    def _outdated(self, builds: list[Build]) -> Build | None:
+        """Return a build whose triggers were outdated when the database opened. `follow_schema` prevents it later."""
+        if not self._has_current_triggers:
+            for build in builds:
+                if vector_schema.trigger_statements(self._connection, build):
+                    return build
+            self._has_current_triggers = True
+        return None
+
+    def _recover(self, build: Build, builds: list[Build]) -> None:
+        """Renew triggers that release 0.2.0 left outdated. If they can have missed rows, build the index again."""
+        is_newest = not any(one.id > build.id and column_key(one) == column_key(build) for one in builds)
+        may_lack_rows = build.trained_rows and vector_schema.is_preceded(self._connection, build)
+        self._run_all(vector_schema.trigger_statements(self._connection, build))
+        if may_lack_rows and is_newest:
+            self._create(vector_catalog.request_of(self._connection, build))
 
     def _apply(self, request: IndexRequest, builds: list[Build]) -> None:
         if not request.dimensions:
@@ -104,15 +153,14 @@ class VectorIndexer:
         self._run(CREATE_CATALOG)
         self._run(f"INSERT INTO {BUILDS} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
         build = Build(self._connection.last_insert_rowid(), *fields, request.table, request.column)
-        for sql in list(vector_schema.create_statements(self._connection, build)):
-            self._run(sql)
+        self._run_all(vector_schema.create_statements(build))
+        self._run_all(vector_schema.trigger_statements(self._connection, build))
         if request.model is not None:
             self._run(f"INSERT INTO {MODELS} VALUES (?, ?)", build.id, request.model)
             self._run(vec1.create_table(build.name), request.model)
 
     def _drop(self, build: Build) -> None:
-        for sql in vector_schema.drop_statements(build):
-            self._run(sql)
+        self._run_all(vector_schema.drop_statements(build))
         for table in (BUILDS, MODELS):
             self._run(f"DELETE FROM {table} WHERE id = ?", build.id)
         self._readable.discard(build.id)  # the next build can get the same id
@@ -181,6 +229,10 @@ class VectorIndexer:
         return self._run(
             f"SELECT t._rowid_, {vector} FROM {quoted(build.table)} AS t WHERE t._rowid_ {condition}", *params
         )
+
+    def _run_all(self, statements: Iterable[str]) -> None:
+        for sql in statements:
+            self._run(sql)
 
     def _run(self, sql: str, *params: Value) -> list[Row]:
         return list(self._connection.execute(sql, params, can_cache=False))

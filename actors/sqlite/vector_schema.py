@@ -9,23 +9,60 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.vector_catalog import Build
 from raylite.actors.sqlite.vector_functions import CHANGED, CHECK
 from raylite.policies.sql_tokens import quoted
-from raylite.policies.vectors import squared_norm_sql
+from raylite.policies.vectors import NOT_INTERNAL, squared_norm_sql
 
 _TRIGGERS: Final = ("insert", "update", "delete", "before_insert", "before_update")
 _CONSTRAINTS: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS c
     WHERE i.origin != 'c' AND c.key"""
+_OWN_TRIGGERS: Final = "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
+_NEWER_TRIGGER: Final = f"""SELECT 1 FROM sqlite_schema
+    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {NOT_INTERNAL}
+    AND rowid > (SELECT min(rowid) FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?2) LIMIT 1"""
 
 
-def create_statements(connection: Connection, build: Build) -> Iterator[str]:
-    """Yield the statements that create everything except the vec1 table."""
-    name, table, column = build.name, quoted(build.table), quoted(build.column)
+def create_statements(build: Build) -> Iterator[str]:
+    """Yield the statements that create everything except the triggers and the vec1 table."""
     # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
-    yield f"CREATE INDEX {name}_anchor ON {table} ({column}) WHERE 0"
+    yield f"CREATE INDEX {build.name}_anchor ON {quoted(build.table)} ({quoted(build.column)}) WHERE 0"
+    if build.trained_rows:
+        yield f"CREATE TABLE {build.pending} (id INTEGER PRIMARY KEY)"
+
+
+def drop_statements(build: Build) -> Iterator[str]:
+    """Yield the statements that drop whatever remains of a build."""
+    yield from _drop_triggers(build)
+    yield f"DROP INDEX IF EXISTS {build.name}_anchor"
+    yield f"DROP TABLE IF EXISTS {build.pending}"
+    yield f"DROP TABLE IF EXISTS {build.name}"
+
+
+def is_preceded(connection: Connection, build: Build) -> bool:
+    """Return whether a user's trigger runs before those of the build, because SQLite runs the newest one first.
+
+    Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
+    """
+    return bool(list(connection.execute(_NEWER_TRIGGER, (build.table, f"{build.name}_*"), can_cache=False)))
+
+
+def trigger_statements(connection: Connection, build: Build) -> list[str]:
+    """Return the statements that make the build's triggers match its table and run first. There may be none."""
+    wanted = list(_create_triggers(connection, build))
+    stored = [sql for (sql,) in connection.execute(_OWN_TRIGGERS, (f"{build.name}_*",), can_cache=False)]
+    if stored == wanted and not is_preceded(connection, build):
+        return []
+    return [*_drop_triggers(build), *wanted]
+
+
+def _drop_triggers(build: Build) -> Iterator[str]:
+    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGERS)
+
+
+def _create_triggers(connection: Connection, build: Build) -> Iterator[str]:
+    name, table, column = build.name, quoted(build.table), quoted(build.column)
     new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
     check = f"SELECT {CHECK}({build.id}, typeof({new}), length({new}), {squared_norm_sql(new, build.dimensions)});"
     note_new = note_old = ""
     if build.trained_rows:
-        yield f"CREATE TABLE {build.pending} (id INTEGER PRIMARY KEY)"
         note_new, note_old = (
             _note(build, "SELECT new._rowid_ AS id"),
             _note(build, "SELECT old._rowid_ AS id"),
@@ -35,14 +72,6 @@ def create_statements(connection: Connection, build: Build) -> Iterator[str]:
     yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {note_new} END"
     body = f"{check} {note_old} {note_new}"
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
-
-
-def drop_statements(build: Build) -> Iterator[str]:
-    """Yield the statements that drop whatever remains of a build."""
-    yield from (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGERS)
-    yield f"DROP INDEX IF EXISTS {build.name}_anchor"
-    yield f"DROP TABLE IF EXISTS {build.pending}"
-    yield f"DROP TABLE IF EXISTS {build.name}"
 
 
 def _note(build: Build, select: str) -> str:

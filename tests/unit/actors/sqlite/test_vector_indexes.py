@@ -14,12 +14,21 @@ import numpy as np
 import pytest
 from tests.vector_data import DIMENSIONS, nearest, vectors
 
+from raylite.actors.sqlite import vector_schema
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.load import LoadingEngine
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, NoQuorum, NotAllowed, ParameterError
+from raylite.policies.errors import (
+    ConstraintError,
+    NoQuorum,
+    NotAllowed,
+    ParameterError,
+    PartlyApplied,
+    StatementError,
+)
+from raylite.policies.feed import ALTER_FEED, Alteration
 from raylite.policies.query import Dialect, Mode, Query, Statement
 from raylite.policies.transfer import Kind
 from raylite.policies.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
@@ -302,6 +311,129 @@ def test_index_follows_a_rename_and_goes_with_its_table(db, stored):
     assert db.rows("SELECT name FROM sqlite_schema") == []
 
 
+IGNORING = "CREATE TRIGGER audit AFTER {} ON docs BEGIN SELECT RAISE(IGNORE); END"
+LEGACY_RENAME = ("PRAGMA legacy_alter_table = ON", "ALTER TABLE docs RENAME TO papers")
+
+
+def run_as(db, way, *statements):
+    """Run the statements as one query or one transaction."""
+    if way == "script":
+        db.script(";\n".join(statements))
+    elif way == "file":
+        (path := db.path.with_suffix(".sql")).write_text(";\n".join(statements) + ";")
+        db.load(path, Kind.SQL)
+    elif way == "transaction":
+        for step, sql in enumerate(statements):
+            db.rows(sql, transaction=b"tx", step=step)
+        commit = Query(
+            "d", Mode.COMMIT, (Statement("COMMIT"),), "", 60.0, transaction=b"tx", step=len(statements)
+        )
+        assert db.engine.execute(commit, 60.0).error is None
+    else:
+        dialect = Dialect.D1 if way == "d1" else Dialect.RAYLITE
+        query = Query("d", Mode.BATCH, tuple(map(Statement, statements)), "", 60.0, dialect=dialect)
+        assert db.engine.execute(query, 60.0).error is None
+
+
+def literal(vector):
+    return f"x'{vector.tobytes().hex()}'"
+
+
+WAYS = pytest.mark.parametrize("way", ["script", "file", "transaction", "batch", "d1"])
+
+
+@WAYS
+@pytest.mark.parametrize("has_feed", [False, True])
+def test_table_is_writable_directly_after_a_legacy_rename(db, way, has_feed):
+    if has_feed:
+        db.rows(ALTER_FEED, msgspec.json.encode(Alteration(enable=("docs",))).decode())
+    [new] = vectors(1, seed=5)
+    run_as(
+        db, way, *LEGACY_RENAME, f"REPLACE INTO papers (rowid, name, e) VALUES (5000, '7', {literal(new)})"
+    )
+    assert db.search(new, 1, table="papers") == [5000]
+    assert db.rows(f"SELECT id FROM {VEC1}_pending") == [(7,), (5000,)]
+
+
+@WAYS
+def test_trigger_of_a_user_cannot_keep_a_row_from_the_index(db, way):
+    inserted, updated = vectors(2, seed=5)
+    run_as(
+        db,
+        way,
+        *(IGNORING.format(event).replace("audit", f"on_{event}") for event in ("INSERT", "UPDATE", "DELETE")),
+        f"INSERT INTO docs (rowid, e) VALUES (5000, {literal(inserted)})",
+        f"UPDATE docs SET e = {literal(updated)} WHERE rowid = 1",
+        "DELETE FROM docs WHERE rowid = 2",
+    )
+    assert db.rows(f"SELECT id FROM {VEC1}_pending") == [(1,), (2,), (5000,)]
+
+
+@pytest.mark.parametrize("action", ["RAISE(IGNORE)", "RAISE(FAIL, 'kept')"])
+@pytest.mark.parametrize("start", ["", "\ufeff; /* audit */ "])
+def test_triggers_of_the_index_stay_first(db, action, start):
+    def reopen():
+        db.engine.close()
+        db.open()
+
+    def roll_back():
+        db.rows(IGNORING.format("INSERT").replace("audit", "other"), transaction=b"tx")
+        db.engine.roll_back()
+
+    sql = f"{start}CREATE TRIGGER audit AFTER INSERT ON docs BEGIN SELECT {action}; END"
+    assert db.execute(Statement(sql)).meta.changed_db
+    for change in (db.settle, reopen, lambda: db.rows("VACUUM"), reopen, roll_back, db.settle):
+        with pytest.raises(ConstraintError, match="has the type text"):
+            db.rows("INSERT INTO docs (e) VALUES ('no vector')")
+        change()
+    assert db.rows("SELECT id FROM _raylite_vector_builds") == [(1,)], (
+        "nothing was missed, so nothing is rebuilt"
+    )
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": Mode.SCRIPT}, {"transaction": b"tx"}])
+def test_statement_is_undone_if_the_index_cannot_follow_it(db, monkeypatch, options):
+    monkeypatch.setattr(vector_schema, "trigger_statements", lambda *_: ["SELECT no_such_column"])
+    with pytest.raises(StatementError):
+        db.rows(IGNORING.format("INSERT"), **options)
+    assert db.rows("SELECT name FROM sqlite_schema WHERE name = 'audit'") == []
+
+
+def test_script_that_changes_triggers_keeps_the_rules_of_scripts(db):
+    with pytest.raises(PartlyApplied):
+        db.script(f"{IGNORING.format('DELETE')}; INSERT OR FAIL INTO docs (name) VALUES ('new'), ('1')")
+    assert db.rows("SELECT count(*) FROM docs WHERE name = 'new'") == [(1,)]
+
+
+def test_waiting_request_gives_searches_its_metric(tmp_path):
+    db = Database(tmp_path / "db")
+    db.script("CREATE TABLE docs (e)")
+    db.rows("INSERT INTO docs VALUES (vec1_from_json('[9, 0]')), (vec1_from_json('[1, 0.5]'))")
+    assert db.search([1, 0], 1) == [1]
+    db.request(IndexRequest("DOCS", "E", "l2", 2))
+    assert db.search([1, 0], 1) == [2]
+    db.settle()
+    db.request(IndexRequest("docs", "e", "cosine", 2))
+    assert db.search([1, 0], 1) == [2], "the previous index serves until the new one exists"
+
+
+@pytest.mark.parametrize("way", ["script", "file", "transaction", "batch"])
+def test_waiting_request_follows_a_rename(tmp_path, way):
+    db = Database(tmp_path / "db")
+    run_as(
+        db,
+        way,
+        "CREATE TABLE docs (a, e, z)",
+        CREATE_REQUESTS,
+        f"INSERT INTO {REQUESTS} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
+        "ALTER TABLE docs DROP a",
+        "ALTER TABLE docs RENAME TO papers",
+        "ALTER TABLE papers RENAME e TO v",
+    )
+    db.settle()
+    assert [(one["table"], one["column"], one["metric"]) for one in db.indexes()] == [("papers", "v", "l2")]
+
+
 def test_sql_cannot_reach_vec1(db):
     db.script("CREATE TABLE other (a DEFAULT (vec1_config('nthread', 128)))")
     for sql in (
@@ -434,6 +566,36 @@ def test_stored_index_of_an_earlier_release_is_used(released):
     db.rows("DELETE FROM docs WHERE rowid > 100")
     db.settle()
     assert db.engine.integrity_check() == []
+
+
+def test_intact_index_of_an_earlier_release_is_left_unchanged(released):
+    db, _ = released
+    before = content_of(db)
+    db.settle()
+    assert content_of(db) == before
+
+
+def test_triggers_that_an_earlier_release_left_behind_in_a_rename_are_renewed(content, tmp_path):
+    db, [new] = Database(tmp_path / "db", content), vectors(1, seed=5)
+    db.tamper("; ".join(LEGACY_RENAME))
+    with pytest.raises(StatementError, match="no such table"):
+        db.rows("INSERT INTO papers (rowid, e) VALUES (5000, ?)", new)
+    assert next(db.steps()) is None
+    db.rows("INSERT INTO papers (rowid, e) VALUES (5000, ?)", new)
+    assert db.search(new, 1, table="papers") == [5000]
+
+
+def test_rows_that_a_trigger_kept_from_an_earlier_release_are_indexed(released):
+    db, stored = released
+    db.engine.close()
+    with closing(Engine.writer(str(db.path))) as unaware:  # like release 0.2.0, it never renews triggers
+        db.rows(IGNORING.format("INSERT"), engine=unaware)
+        db.rows("INSERT INTO docs (rowid, e) VALUES (5000, ?)", -stored[1], engine=unaware)
+    db.open()
+    assert 5000 not in db.candidates(-stored[1])
+    db.settle()
+    assert db.candidates(-stored[1])[0] == 5000
+    assert db.rows("SELECT id FROM _raylite_vector_builds") == [(2,)]
 
 
 def test_index_in_an_unknown_format_is_searched_exactly_and_built_again(released):
