@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 
+from raylite.policies.query import Value
 from raylite.router.cli import output
 from raylite.router.cli.progress import console, problems
-from raylite.router.cli.rendering import render
+from raylite.router.cli.rendering import json_value, render
 from raylite.router.cli.wording import counted
 from raylite.router.client.cursors import RowStream
 from raylite.router.client.results import Meta, Result
@@ -55,14 +58,19 @@ class ResultPrinter:
             target.print(f"bookmark: {bookmark}", soft_wrap=True)
 
 
+def _exact(value: Value) -> Value | msgspec.Raw:
+    """Keep an infinite number, which msgspec would write as null."""
+    return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
+
+
 def _document(result: Result) -> dict[str, object]:
     document: dict[str, object] = {
-        "results": result.results,
+        "results": [{name: _exact(value) for name, value in row.items()} for row in result.results],
         "success": True,
         "meta": msgspec.to_builtins(result.meta),
     }
     if len(set(result.columns)) < len(result.columns):
-        document |= {"columns": result.columns, "rows": result.rows}
+        document |= {"columns": result.columns, "rows": [[*map(_exact, row)] for row in result.rows]}
         output.note(
             'Warning: some columns share a name, so "results" holds only the last of them. '
             'Use "columns" and "rows" to get every column.'
