@@ -35,10 +35,14 @@ class ColumnType(enum.StrEnum):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Some rows. `values` has one value for each of `columns`, row after row."""
+    """Some rows. `values` has one value for each of `columns`, row after row.
+
+    `absent` has the positions in `values` at which the column's default applies instead.
+    """
 
     columns: tuple[str, ...]
     values: list[Value]
+    absent: list[int] = []
 
 
 class Staged(msgspec.Struct, frozen=True, array_like=True):

@@ -94,6 +94,8 @@ class TableEngine(FeedEngine):
         width, values = len(chunk.columns), chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
+        if chunk.absent:
+            return self._insert_with_defaults(table, chunk, rows_before)
         step = width * max(1, min(_INSERT_ROWS, _INSERT_VALUES // width))
         start = f"INSERT INTO {_quoted(table)} ({', '.join(map(_quoted, chunk.columns))}) VALUES "
         row = f"({','.join('?' * width)})"
@@ -113,6 +115,25 @@ class TableEngine(FeedEngine):
                 last = first + len(group) // width - 1
                 raise _at_rows(f"one of rows {first} to {last}", error) from error
         return len(values) // width
+
+    def _insert_with_defaults(self, table: str, chunk: Chunk, rows_before: int) -> int:
+        """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
+        width, absent = len(chunk.columns), set(chunk.absent)
+        rows = len(chunk.values) // width
+        statements: dict[tuple[int, ...], str] = {}
+        for row in range(rows):
+            present = tuple([at for at in range(width) if row * width + at not in absent])
+            if present not in statements:
+                names = ", ".join(_quoted(chunk.columns[at]) for at in present)
+                given = f"({names}) VALUES ({','.join('?' * len(present))})" if present else "DEFAULT VALUES"
+                statements[present] = f"INSERT INTO {_quoted(table)} {given}"
+            values = tuple([chunk.values[row * width + at] for at in present])
+            try:
+                # A large row has a chunk of its own, and the cache must not retain its values.
+                self._plain.execute(statements[present], values, can_cache=rows > 1)
+            except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
+                raise _at_rows(f"row {rows_before + row + 1}", error) from error
+        return rows
 
     def _raise_for_first_bad_row(self, sql: str, values: Sequence[Value], width: int, first: int) -> None:
         for number, offset in enumerate(range(0, len(values), width), first):

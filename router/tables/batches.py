@@ -66,11 +66,13 @@ class Values(msgspec.Struct, frozen=True):
 
     Attributes:
         decimal: The decimal separator of numbers that are still text, if the source has found it out.
+        absent: The positions of the rows that get the column's default. Their values are None.
     """
 
     kinds: Kinds
     values: Sequence[Value]
     decimal: str | None = None
+    absent: Sequence[int] = ()
 
     @classmethod
     def of(cls, values: Sequence[Value]) -> Values:
@@ -118,14 +120,16 @@ class Encoder:
         batch = {name: self._converted(name, column) for name, column in batch.items()}
         self.declare({name: column.kinds for name, column in batch.items()})
         self.with_nul.update(name for name, column in batch.items() if column.has_nul())
-        taken = {name: column.values for name, column in batch.items() if self.target.takes(name)}
+        taken = {name: column for name, column in batch.items() if self.target.takes(name)}
         if batch and not taken:
             raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")
-        values: list[Value] = [None] * sum(map(len, taken.values()))
+        values: list[Value] = [None] * sum(len(column.values) for column in taken.values())
+        absent: list[int] = []
         for position, column in enumerate(taken.values()):
-            values[position :: len(taken)] = column
+            values[position :: len(taken)] = column.values
+            absent += [row * len(taken) + position for row in column.absent]
         if values:
-            yield from self._split(tuple(taken), values)
+            yield from self._split(tuple(taken), values, absent)
 
     def declare(self, kinds: Mapping[str, Kinds]) -> None:
         """Record columns and the kinds of their values."""
@@ -162,19 +166,20 @@ class Encoder:
         if converter is None or column.kinds in _FITTING.get(converter.wanted, Kinds.NONE):
             return column
         decimal = column.decimal or self._options.decimal
-        return Values.of(converter.convert(column.values, self.rows + 1, decimal))
+        converted = Values.of(converter.convert(column.values, self.rows + 1, decimal))
+        return Values(converted.kinds, converted.values, absent=column.absent)
 
-    def _split(self, columns: tuple[str, ...], values: list[Value]) -> Iterator[bytes]:
+    def _split(self, columns: tuple[str, ...], values: list[Value], absent: list[int]) -> Iterator[bytes]:
         rows = len(values) // len(columns)
         try:
-            encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values))
+            encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values, absent))
         except UnicodeEncodeError:
             encoded = None  # the halves find the row
         if rows > 1 and (encoded is None or len(encoded) > _ENCODED_BYTES):
             del encoded
             middle = rows // 2 * len(columns)
-            yield from self._split(columns, values[:middle])
-            yield from self._split(columns, values[middle:])
+            yield from self._split(columns, values[:middle], [at for at in absent if at < middle])
+            yield from self._split(columns, values[middle:], [at - middle for at in absent if at >= middle])
             return
         if encoded is None:
             raise ParameterError(f"row {self.rows + 1} has text with half of a Unicode surrogate pair")

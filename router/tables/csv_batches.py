@@ -12,19 +12,18 @@ import pyarrow as pa
 from raylite.actors.storage.spool import translated
 from raylite.policies.errors import ParameterError
 from raylite.policies.table_load import fold
-from raylite.router.tables import csv_layout
+from raylite.router.tables import csv_header, csv_layout
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.csv_cells import CellReader, Lines
 from raylite.router.tables.csv_layout import Layout
 from raylite.router.tables.csv_separators import choose_notations
 from raylite.router.tables.csv_types import ColumnProfile
 from raylite.router.tables.options import ReadOptions, Wanted, shown
-from raylite.router.tables.target import Target, check_column_names
+from raylite.router.tables.target import Target, check_column_count, check_column_names, listed
 from raylite.router.tables.text_files import TextFile
 from raylite.router.transfer.moving import Step
 
 _TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE)
-_FRACTION: Final = re.compile(r"\s*-?\d+[.,]\d+\s*")
 
 
 class CsvSource:
@@ -43,6 +42,14 @@ class CsvSource:
             columns = [ColumnProfile(name, self._wanted(name), self._options.decimal) for name in names]
             last_row = _spool(reader, columns, scratch, self._file.report)
         self._notes += choose_notations(columns, layout.delimiter, self._options.decimal)
+        if quoted := [names[at] for at in sorted(reader.quoted_columns)]:
+            joined = f", and they join line {reader.first_joined_line} with the next" * bool(
+                reader.first_joined_line
+            )
+            self._notes.append(
+                f"Quotes were removed from fields of {listed(quoted)}{joined}. "
+                "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
+            )
         if reader.empty_rows:
             self._notes.append(f"Empty rows were skipped: {reader.empty_rows:,}.")
         if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
@@ -64,11 +71,19 @@ class CsvSource:
             lines = Lines(text, self._file.name)
             lines.skip(skipped)
             sample = lines.sample()
-        layout = csv_layout.detect(sample, skipped, self._options, usual_delimiter)
+        if self._options.skip_lines is None and self._options.delimiter is None:
+            csv_header.refuse_printed_table(sample, self._file.name)
+        layout = csv_layout.detect(sample, skipped, self._options, usual_delimiter, self._target)
         if not layout.width:
             raise ParameterError(
                 f"there is nothing to load, because {self._file.name} has no header or rows"
                 + (f" after line {skipped}" if skipped else "")
+            )
+        check_column_count(layout.width)
+        if layout.rival:
+            self._notes.append(
+                f"Fields were split at {layout.delimiter!r}, although {layout.rival!r} also fits the first rows. "
+                "Set the delimiter with `delimiter=` or `--delimiter`."
             )
         if title := "".join(sample[: layout.title_lines - skipped]).strip():
             self._notes.append(
@@ -79,7 +94,7 @@ class CsvSource:
     def _names(self, header: Sequence[str], layout: Layout) -> list[str]:
         """Return a distinct name for each column."""
         if self._options.skip_lines is None and not self._target.column(header[0].strip()):
-            self._check_is_header(header, layout)
+            self._notes += csv_header.check(layout, self._file.name)
         given = [one.strip().lstrip("\ufeff") for one in header]
         reserved, taken = set(map(fold, given)), set[bytes]()
         names = []
@@ -93,15 +108,6 @@ class CsvSource:
             taken.add(fold(name))
             names.append(name)
         return names
-
-    def _check_is_header(self, header: Sequence[str], layout: Layout) -> None:
-        if csv_layout.is_number(header[0]) or any(map(_FRACTION.fullmatch, header)):
-            raise ParameterError(
-                f"line {layout.title_lines + 1} of {self._file.name} looks like data, not like column names: "
-                f"{shown(layout.delimiter.join(header))}",
-                "If the file has no header, pass `header=False` or `--no-header`. If that line is the header, "
-                f"pass `skip_lines={layout.title_lines}` or `--skip-lines {layout.title_lines}`.",
-            )
 
     def _positions(self, layout: Layout) -> list[str]:
         """Return the names for a file without a header."""

@@ -82,11 +82,11 @@ class ColumnProfile:
         elif wanted is not None:
             self.notations = set()  # the cells are passed on as text, for the `Encoder` to convert
         self.values = self.commas = self._rows = self._missing = self._nearly_numbers = 0
-        self.has_point = self.has_nonzero_group = False
+        self.has_point = self.has_nonzero_group = self._has_one_decimal = False
         self._has_minus = self._has_plus = self._is_code = self._is_long = self._overflows = False
         self._may_be_codes = self._may_be_addresses = True
         self._lengths: set[int] = set()
-        self._first = ""
+        self._first = self._version = ""
         self.example = self._misfit = self._inexact = ""
 
     def observe(self, cells: Any) -> None:
@@ -137,12 +137,22 @@ class ColumnProfile:
             self.example = self.example or _cell(cleaned, _PATTERNS[Notation.INTEGER], first_row)
             self._may_be_addresses = self._may_be_addresses and _all_match(cleaned, _ADDRESS)
             self.has_nonzero_group = self.has_nonzero_group or not _all_match(cleaned, _ZERO_FRACTION)
+        if self.wanted is None and self.has_point and not (self._version and self._has_one_decimal):
+            self._observe_versions(cleaned)
         self._may_be_codes = self._may_be_codes and (_are_digits(cleaned) or _all_match(cleaned, _CODEWITH_E))
         lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
         self._lengths.update(lengths.values())
         if lengths["max"] > 15 or not self.is_whole:
             for cell in cleaned.filter(compute.match_substring_regex(cleaned, _MANY_DIGITS)).to_pylist():
                 self._observe_long(cell)
+
+    def _observe_versions(self, cleaned: Any) -> None:
+        """Look for 1.10 beside 1.9. Programs write fractions either with a fixed length or without trailing zeros."""
+        if not self._version:
+            zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
+            found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
+            self._version = found[0].as_py() if len(found) else ""
+        self._has_one_decimal = self._has_one_decimal or _any(compute.match_like(cleaned, "%._"))
 
     def _observe_long(self, cell: str) -> None:
         """Note a number that a REAL or an INTEGER would change."""
@@ -197,6 +207,11 @@ class ColumnProfile:
         elif self.notation is not None and not self._needs_converter:
             if self._missing:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
+            if self._version and self._has_one_decimal:
+                yield (
+                    f"Column {name} has {shown(self._version)}, which lost its zero. "
+                    f"If it is a version, pass {type_option(self.name, 'TEXT')}."
+                )
             if self._inexact and not self.is_whole_notation:
                 yield rounding_note(self.name, self._inexact)
         elif self.wanted is not None:

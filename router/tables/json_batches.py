@@ -2,30 +2,52 @@
 
 from __future__ import annotations
 
+import binascii
 import json
 import re
 from collections.abc import Iterator, Sequence
-from itertools import chain, groupby, islice
+from itertools import chain
 from typing import Any, Final, TextIO
+
+import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Value
+from raylite.policies.table_load import fold
 from raylite.router.tables.batches import INTEGERS, PLAIN_TYPES, Batch, Kinds, Values
-from raylite.router.tables.notes import date_note
-from raylite.router.tables.options import ReadOptions, shown
-from raylite.router.tables.target import Target, check_column_names
-from raylite.router.tables.text_files import TextFile
-
-Record = dict[str, Any]
+from raylite.router.tables.conversion import misfit_error, rounding_note
+from raylite.router.tables.json_envelopes import Record, unwrapped
+from raylite.router.tables.notation import REAL_DIGITS, is_rounded
+from raylite.router.tables.notes import blob_note, date_note
+from raylite.router.tables.options import ReadOptions, Wanted, shown
+from raylite.router.tables.target import Target, check_column_count, check_column_names
+from raylite.router.tables.text_files import TextFile, check_empty_rows
 
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _TOKEN_CHARACTERS: Final = 16
 """An error this near to the end of the buffer may be due to a token that the buffer cuts in two."""
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
-_ENVELOPES: Final = frozenset({"data", "records", "result", "results", "rows"})
 _SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
-_decode: Final = json.JSONDecoder().raw_decode
+_BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
+_INTEGER_CHARACTERS: Final = 20
+
+
+class _RepeatedKeyError(Exception):
+    """An object has a key twice, so that one of its values would be lost."""
+
+
+def _checked_object(pairs: list[tuple[str, Any]]) -> Record:
+    record = dict(pairs)
+    if len(record) < len(pairs):
+        for key, value in pairs:
+            if record[key] is not value and record[key] != value:
+                raise _RepeatedKeyError(key)
+    return record
+
+
+# A number with a fraction or an exponent stays as it is written, until the type of its column is known.
+_decode: Final = json.JSONDecoder(parse_float=msgspec.Raw, object_pairs_hook=_checked_object).raw_decode
 
 
 class _Scanner:
@@ -75,6 +97,9 @@ class _Scanner:
                 )
                 if not (is_cut and self._fill()):
                     raise self._error(error.msg.removesuffix(" at"), error.pos) from None
+            except _RepeatedKeyError as error:
+                problem = f"the key {shown(error.args[0])} has two values in the object"
+                raise self._error(problem, self._at, "Rename or remove one of them.") from None
             except (ValueError, RecursionError):
                 raise self._error("a number is too long, or the nesting is too deep", self._at) from None
             else:
@@ -112,63 +137,179 @@ def json_batches(
         scanner = _Scanner(text, file.name)
         if not scanner.peek() and is_document:
             raise ParameterError(f"there is nothing to load, because {file.name} is empty")
-        records = scanner.records()
-        if is_document and scanner.peek() == "{":
-            first = list(islice(records, 2))
-            records = chain(_unwrap(first[0], notes) if len(first) == 1 else first, records)
+        is_object = is_document and scanner.peek() == "{"
+        columns = _Columns(target, options, notes)
         block: list[Record] = []
         keys: set[str] = set()
         end, empty = _BLOCK_CHARACTERS, 0
-        for number, record in enumerate(records):
-            if not record:
+        for record in unwrapped(scanner.records(), target, options.key, notes, is_object=is_object):
+            if record:
+                block.append(record)
+                keys.update(record)
+            else:
                 empty += 1
-                continue
-            if number == empty:
-                notes += [note for name, value in record.items() if (note := date_note(name, value))]
-            block.append(record)
-            keys.update(record)
             if scanner.position > end or len(block) * len(keys) > limits.LOAD_CHUNK_VALUES:
-                yield from _batches(block, target, options)
+                yield columns.batch(block)
                 block, keys, end = [], set(), scanner.position + _BLOCK_CHARACTERS
+                check_empty_rows(file.name, empty, columns.rows)
                 file.report()
-        yield from _batches(block, target, options)
+        yield columns.batch(block)
+        check_empty_rows(file.name, empty, columns.rows)
         if empty:
             notes.append(f"Empty objects were skipped: {empty:,}.")
 
 
-def _unwrap(document: Record, notes: list[str]) -> list[Record]:
-    for key, value in document.items():
-        is_rows = isinstance(value, list) and all(isinstance(one, dict) for one in value)
-        if is_rows and (len(document) == 1 or key in _ENVELOPES):
-            notes.append(f"The rows were taken from the key {shown(key)}, and other keys were ignored.")
-            return list(value)
-    notes.append("The file holds a single object, which was loaded as one row.")
-    return [document]
+class _Columns:
+    """Turns records into batches. Keys that differ only in case are one column, as in SQLite."""
+
+    def __init__(self, target: Target, options: ReadOptions, notes: list[str]) -> None:
+        self._target, self._options, self._notes = target, options, notes
+        self._by_key: dict[str, _Column] = {}
+        self._by_name: dict[bytes, _Column] = {}
+        self.rows = 0
+
+    def batch(self, records: Sequence[Record]) -> Batch:
+        """Convert the next records."""
+        spellings: dict[_Column, list[str]] = {}
+        for key in dict.fromkeys(chain.from_iterable(records)):
+            spellings.setdefault(self._by_key.get(key) or self._add(key), []).append(key)
+        batch = {}
+        for column, keys in spellings.items():
+            found = [one.get(keys[0]) for one in records] if len(keys) == 1 else self._merged(records, keys)
+            values = column.convert(found, self.rows + 1)
+            if (existing := self._target.column(column.name)) and existing.has_default:
+                absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
+                values = Values(values.kinds, values.values, absent=absent)
+            batch[column.name] = values
+        self.rows += len(records)
+        return batch
+
+    def _add(self, key: str) -> _Column:
+        check_column_names([key])
+        if column := self._by_name.get(fold(key)):
+            self._notes.append(f"The keys {shown(column.name)} and {shown(key)} were loaded into one column.")
+        else:
+            check_column_count(len(self._by_name) + 1)
+            wanted = self._target.wanted(key, self._options)
+            column = self._by_name[fold(key)] = _Column(key, wanted, self._notes)
+        self._by_key[key] = column
+        return column
+
+    def _merged(self, records: Sequence[Record], keys: Sequence[str]) -> list[Any]:
+        found = []
+        for row, record in enumerate(records, self.rows + 1):
+            present = [key for key in keys if key in record]
+            if len(present) > 1:
+                raise ParameterError(
+                    f"row {row} has both {shown(present[0])} and {shown(present[1])}; SQLite ignores the case of names",
+                    "Rename one of them.",
+                )
+            found.append(record[present[0]] if present else None)
+        return found
 
 
-def _batches(records: Sequence[Record], target: Target, options: ReadOptions) -> Iterator[Batch]:
-    """Convert records. A missing key is NULL, unless its column has a default, which needs a batch without it."""
-    names = list(dict.fromkeys(chain.from_iterable(records)))
-    check_column_names(names)
-    defaults = [name for name in names if (column := target.column(name)) and column.has_default]
-    for present, group in groupby(records, lambda record: [name in record for name in defaults]):
-        rows, absent = list(group), {name for name, found in zip(defaults, present, strict=True) if not found}
-        yield {name: _values([row.get(name) for row in rows]) for name in names if name not in absent}
+class _Column:
+    """Reads the notations that only JSON has. The `Encoder` then converts the values to the column's type."""
 
+    def __init__(self, name: str, wanted: Wanted | None, notes: list[str]) -> None:
+        self.name, self._wanted, self._notes = name, wanted, notes
+        self._has_values = self._is_rounded = False
+        self._has_encoded_blobs: bool | None = None
 
-def _values(found: list[Any]) -> Values:
-    if PLAIN_TYPES.issuperset(map(type, found)):
-        values = Values.of(found)
-        if Kinds.LARGE not in values.kinds:
+    def convert(self, found: list[Any], first_row: int) -> Values:
+        """Convert the column's next values."""
+        if not self._has_values and (first := next((one for one in found if one is not None), None)):
+            self._has_values = True
+            if self._wanted is None and (note := date_note(self.name, first) or blob_note(self.name, first)):
+                self._notes.append(note)
+        if self._wanted in (Wanted.BLOB, Wanted.VECTOR):
+            found = self._with_blobs(found, first_row, self._wanted)
+        types = set(map(type, found))
+        if msgspec.Raw in types:
+            found = self._with_numbers(found)
+        if types - {msgspec.Raw} <= PLAIN_TYPES and Kinds.LARGE not in (values := Values.of(found)).kinds:
             return values
-    return Values.of([_value(one) for one in found])
+        try:
+            return Values.of([_value(one) for one in found])
+        except (UnicodeError, RecursionError):
+            raise ParameterError(
+                f"column {shown(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
+            ) from None
+
+    def _with_numbers(self, found: list[Any]) -> list[Any]:
+        """Replace the numbers that are still as written. A TEXT column keeps their digits."""
+        if self._wanted is Wanted.TEXT:
+            return [_written(one) if type(one) is msgspec.Raw else one for one in found]
+        if self._wanted in (Wanted.INTEGER, Wanted.NUMERIC):
+            found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
+        if not self._is_rounded:
+            long = (_written(one) for one in found if type(one) is msgspec.Raw and len(one) > REAL_DIGITS + 1)
+            if rounded := next(filter(is_rounded, long), ""):
+                self._is_rounded = True
+                self._notes.append(rounding_note(self.name, rounded))
+        return [float(one) if type(one) is msgspec.Raw else one for one in found]
+
+    def _with_blobs(self, found: list[Any], first_row: int, wanted: Wanted) -> list[Any]:
+        """Decode base64, which the command line prints, and arrays of bytes, which the HTTP API sends.
+
+        Ordinary words can be valid base64, so the column must use these notations in every row or in none.
+        """
+        present = [at for at, one in enumerate(found) if one is not None]
+        if not present or self._has_encoded_blobs is False:
+            return found
+        decoded = list(found)
+        for at in present:
+            decoded[at] = _encoded_blob(found[at], has_byte_arrays=wanted is Wanted.BLOB)
+            if decoded[at] is None:
+                if self._has_encoded_blobs:
+                    problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
+                    raise misfit_error(self.name, wanted, problem)
+                self._has_encoded_blobs = False
+                return found
+        if self._has_encoded_blobs is None:
+            if all(isinstance(found[at], str) and _BARE_HEX.fullmatch(found[at]) for at in present):
+                problem = (
+                    f"row {first_row + present[0]} has {shown(found[present[0]])}, which can be hex or base64"
+                )
+                raise misfit_error(
+                    self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
+                )
+            self._has_encoded_blobs = True
+            notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
+            self._notes.append(
+                f"Column {shown(self.name)} is {wanted}, so its values were read as {notation}."
+            )
+        return decoded
+
+
+def _encoded_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
+    try:
+        if isinstance(value, str):
+            return binascii.a2b_base64(value, strict_mode=True)
+        return bytes(value) if has_byte_arrays and isinstance(value, list) else None
+    except (ValueError, TypeError):
+        return None
+
+
+def _written(number: msgspec.Raw) -> str:
+    return bytes(number).decode()
+
+
+def _exact(number: msgspec.Raw) -> int | msgspec.Raw:
+    """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
+    if len(number) <= REAL_DIGITS:
+        return number
+    whole, _, fraction = _written(number).partition(".")
+    return (
+        int(whole) if fraction and not fraction.strip("0") and len(whole) <= _INTEGER_CHARACTERS else number
+    )
 
 
 def _value(value: Any) -> Value:
     match value:
         case int():
             return int(value) if value in INTEGERS else str(value)
-        case None | float() | str():
+        case None | float() | str() | bytes():
             return value
         case _:
-            return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+            return msgspec.json.encode(value).decode()

@@ -6,11 +6,13 @@ import re
 from typing import Final
 
 from raylite.router.tables.batches import Encoder, Kinds
-from raylite.router.tables.options import shown
+from raylite.router.tables.notation import hex_blob
+from raylite.router.tables.options import shown, type_option
 
 _LOCAL_DATE: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
 )
+_PADDED_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)")
 
 
 def date_note(column: str, value: object) -> str:
@@ -20,6 +22,16 @@ def date_note(column: str, value: object) -> str:
     return (
         f"Column {shown(column)} keeps dates such as {shown(value)} as they are written. "
         "SQLite's date functions and sorting need YYYY-MM-DD."
+    )
+
+
+def blob_note(column: str, value: object) -> str:
+    """Return a note if the value is text that looks like an encoded BLOB, and otherwise ""."""
+    if not (isinstance(value, str) and (hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))):
+        return ""
+    return (
+        f"Column {shown(column)} keeps text such as {shown(value)} as it is written. "
+        f"To decode BLOBs, pass {type_option(column, 'BLOB')}."
     )
 
 

@@ -100,11 +100,17 @@ def check_table_name(table: object) -> None:
         raise ParameterError(f"the table's name must be non-empty text without NUL characters, not {table!r}")
 
 
+def check_column_count(count: int) -> None:
+    """Raise `LimitExceeded` unless SQLite can have so many columns in one table."""
+    if count > limits.LOAD_COLUMNS:
+        raise LimitExceeded(
+            "the number of columns", count, limits.LOAD_COLUMNS, "columns", "Load fewer columns."
+        )
+
+
 def check_column_names(names: Sequence[str]) -> None:
     """Raise unless SQLite can have these columns in one table."""
-    if len(names) > limits.LOAD_COLUMNS:
-        advice = "Load fewer columns."
-        raise LimitExceeded("the number of columns", len(names), limits.LOAD_COLUMNS, "columns", advice)
+    check_column_count(len(names))
     seen: set[bytes] = set()
     for name in names:
         if not _is_identifier(name):

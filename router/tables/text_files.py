@@ -12,11 +12,13 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import BinaryIO, Final, TextIO, cast
 
-from raylite.policies.errors import ParameterError
+from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.tables.options import shown
 
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
+_EMPTY_ROWS: Final = 1 << 21
+"""Twice the rows of an Excel sheet, which can all be saved as empty rows."""
 _GZIP: Final = b"\x1f\x8b"
 _MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -124,6 +126,14 @@ class TextFile:
                     raise ParameterError(
                         f"line {line} of {self.name} is not UTF-8 text{_hint(block)}", _CHOOSE
                     )
+
+
+def check_empty_rows(name: str, empty: int, rows: int) -> None:
+    """Refuse a file of almost nothing but empty rows. They compress so well that a small file could take hours."""
+    if empty > (allowed := _EMPTY_ROWS + 2 * rows):
+        raise LimitExceeded(
+            f"the number of empty rows in {name}", empty, allowed, "rows", "Remove the empty rows."
+        )
 
 
 def _hint(block: bytes) -> str:

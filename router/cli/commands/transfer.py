@@ -172,7 +172,7 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
     multiple=True,
     callback=_column_types,
     metavar="COLUMN=TYPE",
-    help="Read a column as INTEGER, REAL, TEXT or BLOB. Repeat the option for more columns.  "
+    help="Read a column as INTEGER, REAL, TEXT, BLOB, BOOLEAN or VECTOR. Repeat the option for more columns.  "
     "[default: the column's type in the table, or the type that fits all its values]",
 )
 @click.option(
@@ -184,7 +184,9 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
     help="The character between CSV fields, or `tab`.  [default: detected]",
 )
 @click.option(
-    "--decimal", type=click.Choice([".", ","]), help="The decimal separator in CSV.  [default: detected]"
+    "--decimal",
+    type=click.Choice([".", ","]),
+    help="The decimal separator of numbers in text.  [default: detected in CSV]",
 )
 @click.option(
     "--no-header", is_flag=True, help="The CSV file has no row of names. Match columns by position."
@@ -195,6 +197,18 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
     metavar="N",
     help="The number of lines above the header of a CSV file.  [default: detected]",
 )
+@click.option(
+    "--quotes/--no-quotes",
+    default=None,
+    help="Whether quotes enclose the fields of a CSV or TSV file. With --no-quotes, a quote is ordinary text.  "
+    "[default: --quotes]",
+)
+@click.option(
+    "--key",
+    metavar="KEY",
+    help="The key that holds the rows in a JSON object, such as data.items.  [default: detected]",
+)
+@click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
 @timeout_option
 @create_option
 @data_option
@@ -210,6 +224,9 @@ def import_(
     decimal: str | None,
     no_header: bool,
     skip_lines: int | None,
+    quotes: bool | None,
+    key: str | None,
+    sheet: str | None,
     timeout: float | None,
     create_it: bool,
     data_dir: Path | None,
@@ -226,11 +243,11 @@ def import_(
     """
     from raylite.router.cli.progress import moving
 
-    if table is None and (
-        kind or types or encoding or delimiter or decimal or no_header or skip_lines is not None
-    ):
+    table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
+    if table is None and (types or no_header or any(one is not None for one in table_options)):
         raise click.UsageError(
-            "--format, --type, --encoding, --delimiter, --decimal, --no-header and --skip-lines require --table."
+            "--format, --type, --encoding, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key and "
+            "--sheet require --table."
         )
     with joined(data_dir) as session:
         database = session.connect(name, create=create_it)
@@ -250,6 +267,9 @@ def import_(
                 decimal=decimal,
                 header=not no_header,
                 skip_lines=skip_lines,
+                quotes=quotes,
+                key=key,
+                sheet=sheet,
                 progress=progress,
                 timeout=timeout,
             )

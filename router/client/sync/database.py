@@ -515,6 +515,9 @@ class Database(Feed, Calls):
         decimal: str | None = None,
         header: bool = True,
         skip_lines: int | None = None,
+        quotes: bool | None = None,
+        key: str | None = None,
+        sheet: str | None = None,
         progress: Watch | None = None,
         timeout: float | None = None,
     ) -> Loaded:
@@ -525,16 +528,22 @@ class Database(Feed, Calls):
 
         Args:
             table: The table's name.
-            source: The path of a CSV, TSV, JSON, JSON Lines or Parquet file, a pandas `DataFrame`, or any object that
-                exports an Arrow stream, such as a `pyarrow.Table` or `pyarrow.RecordBatchReader`.
-            kind: `"csv"`, `"tsv"`, `"json"`, `"jsonl"` or `"parquet"`. The default follows the file's name or content.
-            types: The types of some columns, as `"INTEGER"`, `"REAL"`, `"TEXT"` or `"BLOB"` by column name. Other
-                columns have the type that they have in the table, or else the type that fits all their values.
+            source: The path of a CSV, TSV, JSON, JSON Lines, Parquet or Excel file, a pandas `DataFrame`, or any
+                object that exports an Arrow stream, such as a `pyarrow.Table` or `pyarrow.RecordBatchReader`.
+            kind: `"csv"`, `"tsv"`, `"json"`, `"jsonl"`, `"parquet"` or `"xlsx"`. The default follows the file's
+                name or content.
+            types: How to read some columns, as `"INTEGER"`, `"REAL"`, `"TEXT"`, `"BLOB"`, `"BOOLEAN"` or `"VECTOR"` by
+                column name. Other columns have their type in the table, or else the type that fits all their values.
             encoding: The encoding of a text file, such as `"cp1252"`. It is detected by default.
             delimiter: The character between the fields of a CSV file. It is detected by default.
-            decimal: The decimal separator of a CSV file, `"."` or `","`. It is detected by default.
+            decimal: The decimal separator of numbers in text, `"."` or `","`. In a CSV file, it is detected by default.
             header: Whether a CSV file has a row of column names. Without one, columns are matched by position.
             skip_lines: The number of lines above the header of a CSV file. By default, a title is detected and skipped.
+            quotes: Whether quotes enclose the fields of a CSV or TSV file. With False, a quote is ordinary text. By
+                default they do, and a note names the columns of a TSV file that lost quotes.
+            key: The key that holds the rows in a JSON object, such as `"items"` or `"data.items"`. It is detected by
+                default.
+            sheet: The name of the sheet to read from an Excel workbook. It is needed if several sheets have data.
             progress: A function that is called periodically with a `Step`, from any thread. It must not block.
             timeout: The time limit for the load, in seconds. The default is 3,600.
 
@@ -542,7 +551,8 @@ class Database(Feed, Calls):
             The number of rows, the columns, the bookmark, and notes on what raylite assumed about the file.
 
         Raises:
-            ParameterError: The source is malformed or ambiguous, or has a column that the table lacks.
+            ParameterError: The source is malformed or ambiguous, has a column that the table lacks, or has a value
+                that does not fit the type of its column.
             ConstraintError: A row violates a constraint. The message gives the row's number.
             NotAllowed: The `files` extra is not installed.
             OutcomeUnknown: The load may or may not have been committed.
@@ -556,7 +566,8 @@ class Database(Feed, Calls):
         seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.load(
             table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
-            header=header, skip_lines=skip_lines, progress=progress, timeout=seconds,
+            header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,
+            timeout=seconds,
         )  # fmt: skip
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 

@@ -119,7 +119,7 @@ def test_column_type_fits_every_cell(parse, blocks, cells, kind, values):
         ("t.json", '[{"a": 1},\n{"a": 2}', "ends too early, in line 2"),
         ("t.jsonl", '{"a": 1}\n{"a": nope}\n', "line 2 of t.jsonl"),
         ("t.json", "[[1, 2]]", "expected an object"),
-        ("t.json", '[{"a": 1, "A": 2}]', "several columns named 'A'"),
+        ("t.json", '[{"a": 1, "A": 2}]', "row 1 has both 'a' and 'A'"),
         ("t.json", '[{"a": "x"}, {"a": "\\ud83d"}]', "row 2 .* surrogate"),
     ],
     ids=lambda value: value if isinstance(value, str) and len(value) < 30 else "",
