@@ -12,7 +12,7 @@ from ray.data.datasource import Datasink, WriteResult
 
 from raylite.router.client import api
 from raylite.router.ray_data.staging import Receipt, Staging
-from raylite.router.tables.arrow_batches import from_arrow, from_pandas
+from raylite.router.tables.arrow_batches import ArrowSource
 from raylite.router.tables.batches import Batch
 
 
@@ -29,15 +29,19 @@ class StagingSink(Datasink[str]):
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
         """Stage one attempt. The receipt is text, because Ray carries it in a column of a block."""
-        batches = (batch for block in blocks for batch in _batches(block))
-        return msgspec.json.encode(self._staging.stage(api.connect(self._database), batches)).decode()
+        source = ArrowSource(self._staging.target, self._staging.options)
+        batches = (batch for block in blocks for batch in _batches(source, block))
+        receipt = self._staging.stage(api.connect(self._database), batches)
+        receipt.notes.update(source.notes)
+        return msgspec.json.encode(receipt).decode()
 
     def on_write_complete(self, write_result: WriteResult[str]) -> None:
         """Keep the receipts of the attempts that Ray has accepted."""
         self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
 
 
-def _batches(block: Block) -> Iterator[Batch]:
+def _batches(source: ArrowSource, block: Block) -> Iterator[Batch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
-        return from_pandas(block.reset_index(drop=True))
-    return from_arrow(BlockAccessor.for_block(block).to_arrow())
+        return source.from_pandas(block.reset_index(drop=True))
+    table = BlockAccessor.for_block(block).to_arrow()
+    return source.from_stream(table.schema, [table], None)

@@ -55,8 +55,8 @@ class Staging:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
-        self._target = Target(table, _retried(database.prepare(COLUMNS_SQL).bind(table).raw))
-        self._options = options
+        self.target = Target(table, _retried(database.prepare(COLUMNS_SQL).bind(table).raw))
+        self.options = options or ReadOptions()
         _sweep(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
@@ -64,7 +64,7 @@ class Staging:
 
     def stage(self, database: Database, batches: Iterable[Batch]) -> Receipt:
         """Store the rows of one attempt. After `close`, this fails and stores nothing."""
-        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self._target, self._options), 0
+        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self.target, self.options), 0
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
         )
@@ -77,14 +77,14 @@ class Staging:
     def commit(self, database: Database, receipts: Iterable[Receipt], seconds: float) -> Loaded:
         """Load the rows of these attempts in one transaction, with a timeout of `seconds`."""
         chosen = {one.attempt: one for one in receipts}.values()
-        encoder = Encoder(self._target, self._options)
+        encoder = Encoder(self.target, self.options)
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
             encoder.declare(receipt.kinds)
         columns = encoder.column_types()
         staged = Staged(self.name, {one.attempt: one.chunks for one in chosen})
-        load = TableLoad(self._target.table, columns, staged)
+        load = TableLoad(self.target.table, columns, staged)
         imported = _retried(
             lambda: background.run(
                 loading.load_staged(database.inner, load, seconds), seconds + limits.THREAD_GRACE_SECONDS
@@ -93,7 +93,7 @@ class Staging:
         )
         notes = {kind: note for one in chosen for kind, note in one.notes.items()}
         rows = sum(one.rows for one in chosen)
-        return loading.loaded(self._target, columns, rows, list(notes.values()), imported)
+        return loading.loaded(self.target, columns, rows, list(notes.values()), imported)
 
     def close(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later write drops it."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from raylite.policies.errors import ParameterError
-from raylite.router.tables.arrow_batches import from_arrow, from_pandas, from_schema, rows_at_a_time
+from raylite.router.tables.arrow_batches import ArrowSource
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.csv_batches import CsvSource
 from raylite.router.tables.formats import Format, load_format
@@ -21,7 +21,6 @@ from raylite.router.tables.text_files import TextFile
 from raylite.router.transfer.moving import Step
 
 _PARQUET: Final = b"PAR1"
-_PARQUET_BUFFER_BYTES: Final = 64 << 10
 _SAVE_AS_CSV: Final = "Save the sheet as CSV, or pass `pandas.read_excel(path)` to `load`."
 _UNPACK: Final = "Unpack it first. raylite reads plain and gzip files."
 _IMPORT: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
@@ -46,6 +45,7 @@ class Reading:
 
     def __init__(self, target: Target, options: ReadOptions, report: Callable[[Step], None]) -> None:
         self._target, self._options, self._report = target, options, report
+        self._arrow = ArrowSource(target, options)
         self.notes: list[str] = []
 
     def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[Batch]:
@@ -63,7 +63,9 @@ class Reading:
         if found not in (Format.CSV, Format.TSV):
             self._refuse_csv_options(f"a {found} file")
         if found is Format.PARQUET:
-            return self._from_parquet(path, name, size)
+            return self._from_parquet(
+                path, name, lambda part: self._report(Step("reading", int(part * size), size))
+            )
         if head.startswith(_PARQUET) and b"\0" in head:
             raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
         file.choose_encoding(self._options.encoding, self.notes)
@@ -78,11 +80,11 @@ class Reading:
         self._refuse_csv_options(f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
-            return from_pandas(source)
+            return self._noted(self._arrow.from_pandas(source))
         if isinstance(source, pa.Table | pa.RecordBatch):
-            return from_arrow(source)
+            return self._noted(self._arrow.from_stream(source.schema, [source], source.num_rows))
         if hasattr(source, "__arrow_c_stream__"):
-            return _from_stream(source)
+            return self._noted(_from_stream(source, self._arrow))
         is_dataset = type(source).__module__.startswith("ray.data")
         raise ParameterError(
             f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
@@ -91,44 +93,29 @@ class Reading:
             else "Pass a list of dictionaries as `pyarrow.Table.from_pylist(rows)`.",
         )
 
-    def _from_parquet(self, path: Path, name: str, size: int) -> Iterator[Batch]:
-        import pyarrow.parquet  # noqa: PLC0415 - only this format needs the memory and time of the import
+    def _from_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+        # Only this format needs the memory and time of the import.
+        from raylite.router.tables.parquet_batches import ParquetFile  # noqa: PLC0415
 
-        try:
-            with pa.OSFile(str(path), "rb") as source:
-                file = pyarrow.parquet.ParquetFile(
-                    source, buffer_size=_PARQUET_BUFFER_BYTES, pre_buffer=False
-                )
-                yield from from_schema(file.schema_arrow)
-                done = 0
-                for number in range(file.num_row_groups):
-                    group = file.metadata.row_group(number)
-                    step = rows_at_a_time(group.num_rows, group.num_columns, group.total_byte_size)
-                    for batch in file.iter_batches(step, row_groups=[number], use_threads=False):
-                        yield from from_arrow(batch)
-                        done += batch.num_rows
-                        self._report(
-                            Step("reading", size * done // max(done, file.metadata.num_rows, 1), size)
-                        )
-        except (pa.ArrowException, OSError) as error:
-            reason = " ".join(str(error).split())[:200]
-            raise ParameterError(f"cannot read {name} as a Parquet file: {reason!r}") from error
+        return self._noted(ParquetFile(path, name, self._arrow, advance).batches())
+
+    def _noted(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        yield from batches
+        self.notes += self._arrow.notes.values()
 
     def _refuse_csv_options(self, what: str) -> None:
         if self._options.has_csv_options:
             raise ParameterError(
-                f"the options `delimiter`, `decimal`, `header` and `skip_lines` apply to CSV and TSV, not to {what}"
+                f"the options `delimiter`, `header` and `skip_lines` apply to CSV and TSV, not to {what}"
             )
 
 
-def _from_stream(source: Any) -> Iterator[Batch]:
+def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[Batch]:
     try:
         reader = (
             source if isinstance(source, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(source)
         )
-        yield from from_schema(reader.schema)
-        for batch in reader:
-            yield from from_arrow(batch)
+        yield from arrow.from_stream(reader.schema, reader, None)
     except (pa.ArrowException, OSError) as error:
         raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
 

@@ -229,6 +229,19 @@ def test_column_with_a_vector_index_takes_lists_of_numbers(database, tmp_path):
     database.drop_vector_index("t", "e")
 
 
+def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
+    from raylite.router.ray_data.datasink import StagingSink
+
+    monkeypatch.setattr(api, "connect", lambda name: database)
+    staging = Staging(database, "t")
+    sink, block = StagingSink("shop", staging), pa.table({"e": [[0.5, 1.0]]})
+    returned = [sink.write([one], None) for one in (block, block.to_pandas())]
+    sink.on_write_complete(SimpleNamespace(write_returns=returned))
+    [note] = staging.commit(database, sink.receipts, 60).notes
+    assert note.startswith("Column 'e' ")
+    assert 'astype("float32")' in note
+
+
 def test_staged_rows_are_converted_to_the_types_of_their_columns(database):
     staging = Staging(database, "t", ReadOptions(types={"n": "INTEGER"}))
     with pytest.raises(raylite.ParameterError, match="column 'n' is INTEGER"):

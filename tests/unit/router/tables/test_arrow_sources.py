@@ -31,6 +31,12 @@ NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
         (b"\0", pa.large_binary(), "BLOB", b"\0"),
         (Decimal("19.99"), pa.decimal128(10, 2), "REAL", 19.99),
         (Decimal("12345678901234567.89"), pa.decimal128(20, 2), "TEXT", "12345678901234567.89"),
+        (Decimal(0), pa.decimal128(38, 9), "TEXT", "0.000000000"),
+        (Decimal("-1E-18"), pa.decimal256(40, 18), "TEXT", "-0.000000000000000001"),
+        (Decimal("1E+30"), pa.decimal128(38, -2), "TEXT", "1" + "0" * 30),
+        (Decimal(7), pa.decimal32(5, 0), "INTEGER", 7),
+        (7, pa.run_end_encoded(pa.int32(), pa.int64()), "INTEGER", 7),
+        ([("k", 1)], pa.map_(pa.string(), pa.int8()), "TEXT", '{"k":1}'),
         (NOON.date(), pa.date32(), "TEXT", "2024-01-31"),
         (NOON, pa.timestamp("ns"), "TEXT", "2024-01-31 12:00:10"),
         (
@@ -95,8 +101,10 @@ def test_mixed_column_of_a_data_frame_converts_each_value_by_its_own_type():
         (pd.DataFrame({"v": [object()]}), "column 'v' cannot be stored"),
         (pd.DataFrame([[1, 2]], columns=["v", "v"]), "several columns named 'v'"),
         ([{"v": 1}], "from_pylist"),
+        (pa.table({"v": pa.array([[(1, 1), (1, 2)]], pa.map_(pa.int8(), pa.int8()))}), "'v'.*same key twice"),
+        (pa.table({"v": pa.array([2**62], pa.timestamp("ms"))}), "'v'.*out of range"),
     ],
-    ids=range(4),
+    ids=range(6),
 )
 def test_unsuitable_source_is_refused(source, message):
     with pytest.raises(ParameterError, match=message):
@@ -113,3 +121,87 @@ def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
             assert len(chunk) <= 4 * limits.LOAD_CHUNK_BYTES
             assert len(produced) * len(batch) - encoder.rows < len(batch)
     assert encoder.rows == 3 * len(batch)
+
+
+@pytest.mark.parametrize(
+    ("column", "stored", "note"),
+    [
+        (pa.array([float("nan")]), None, "NULL in place of NaN"),
+        (pa.array([NOON], pa.timestamp("s", "Asia/Tokyo")), "2024-01-31 12:00:10+00:00", "stored in UTC"),
+        (pa.array([60], pa.duration("s")), 60.0, "in seconds"),
+        (pa.array([Decimal(1)], pa.decimal128(38, 0)), "1", "stored as text"),
+        (pa.array([{"k": b"1"}]), '{"k":"MQ=="}', "JSON text"),
+        (pa.array([[None]], pa.list_(pa.float32())), np.float32("nan").tobytes(), "missing elements"),
+    ],
+    ids=range(6),
+)
+def test_changed_value_is_noted_with_its_column(column, stored, note):
+    table = read(pa.table({"plain": [1.5], "v": column}))
+    assert table.rows == [(1.5, stored)]
+    assert table.notes.startswith("Column 'v' ")
+    assert note in table.notes
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        pa.table({"e": [[0.5, 1.0]]}),
+        pa.table({"e": pa.FixedShapeTensorArray.from_numpy_ndarray(np.array([[0.5, 1.0]]))}),
+        pd.DataFrame({"e": [np.array([0.5, 1.0])]}),
+        pd.DataFrame({"e": [[0.5, 1.0]]}),
+    ],
+    ids=["list", "tensor", "numpy", "python"],
+)
+def test_float64_embeddings_are_noted_or_become_vectors(source):
+    as_text, as_vector = read(source), read(source, types={"e": "VECTOR"})
+    assert as_text.rows == [("[0.5,1.0]",)]
+    assert "Column 'e'" in as_text.notes
+    assert 'astype("float32")' in as_text.notes
+    assert as_vector.rows == [(np.array([0.5, 1], "float32").tobytes(),)]
+    assert "JSON text" not in as_vector.notes
+
+
+@pytest.mark.parametrize(
+    ("column", "declared", "stored"),
+    [
+        (pa.array([Decimal("1.10")], pa.decimal128(5, 2)), "TEXT", "1.10"),
+        (pa.array([Decimal("1.100")], pa.decimal128(38, 3)), "REAL", 1.1),
+        (pa.array([Decimal(12)], pa.decimal128(38, 9)), "INTEGER", 12),
+        (pa.array([[0.5]], pa.list_(pa.float32())), "TEXT", "[0.5]"),
+        (pa.array(["False"]), "BOOLEAN", 0),
+    ],
+    ids=range(5),
+)
+@pytest.mark.parametrize("decimal", [None, ","])
+def test_type_of_the_column_decides_the_reading(column, declared, stored, decimal):
+    assert read(pa.table({"v": column}), existing={"v": declared}, decimal=decimal).rows == [(stored,)]
+
+
+def test_unnamed_index_with_data_is_noted():
+    table = read(pd.DataFrame({"n": [1]}, index=pd.DatetimeIndex([NOON])))
+    assert table.rows == [(1,)]
+    assert "index has no name" in table.notes
+
+
+LONG = "x" * 10_000
+ZEROS = pa.array([0] * 1000, pa.int32())
+REPEATED = pa.DictionaryArray.from_arrays(ZEROS, [LONG, *map(str, range(5000))])
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        pa.table({"v": REPEATED}),
+        pa.table({"v": pa.DictionaryArray.from_arrays(ZEROS, pa.array([LONG], pa.string_view()))}),
+        pa.table({"v": pa.ListArray.from_arrays(range(1001), REPEATED)}),
+        pa.table({"v": pa.RunEndEncodedArray.from_arrays([20_000, 21_000], ["", LONG])}),
+        pa.table({"v": pa.array([""] * 50_000 + [LONG] * 1000, pa.string_view())}),
+        pd.DataFrame({"v": pd.Categorical([LONG] * 1000)}),
+    ],
+    ids=["dictionary", "polars", "nested", "runs", "skewed", "categorical"],
+)
+def test_batches_are_sized_by_their_decoded_values(source):
+    batches = Reading(Target("t", []), ReadOptions(), lambda step: None).from_object(source)
+    sizes = [sum(map(len, one["v"].values)) for one in batches]
+    assert sum(sizes) >= 1000 * len(LONG)
+    assert max(sizes) <= 4 * limits.LOAD_CHUNK_BYTES

@@ -1,0 +1,87 @@
+"""Split Arrow data by the size that its values have once they are decoded.
+
+A dictionary, a run or a view stores a repeated value once, so `nbytes` can be a tiny fraction of that size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+
+from raylite.policies import limits
+
+VIEW_TYPES: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+"""The types for which Arrow lacks most functions, each with an equivalent that has them."""
+_VARIABLE_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+_WORDS_PER_VIEW: Final = 4
+
+
+def rows_at_a_time(rows: int, columns: int, size_bytes: int) -> int:
+    """Return how many rows of such data to convert at a time."""
+    by_size = limits.LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
+    return max(1, min(limits.LOAD_CHUNK_VALUES // max(1, columns), by_size))
+
+
+def slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
+    """Yield the rows in slices of bounded size, and at least one slice."""
+    step = limits.LOAD_CHUNK_VALUES // max(1, data.num_columns)
+    for start in range(0, max(1, data.num_rows), step):
+        part = data.slice(start, step)
+        fitting = rows_at_a_time(part.num_rows, part.num_columns, sum(map(decoded_bytes, part.columns)) // 2)
+        if fitting >= part.num_rows:
+            yield part
+        else:  # the large values may all be in one of the slices, so each is measured again
+            for offset in range(0, part.num_rows, -(-fitting // 2)):
+                yield from slices(part.slice(offset, -(-fitting // 2)))
+
+
+def decoded_bytes(column: Any) -> int:
+    """Return the approximate size of an array's values."""
+    return sum(int(_value_bytes(one).sum()) for one in leaves(column))
+
+
+def widest_bytes(leaf: Any) -> int:
+    """Return the size of the largest value of an array without children, or of its whole dictionary."""
+    return int(_value_bytes(leaf.dictionary if pa.types.is_dictionary(leaf.type) else leaf).max(initial=0))
+
+
+def leaves(column: Any) -> Iterator[Any]:
+    """Yield the innermost arrays of a nested array."""
+    if isinstance(column, pa.ChunkedArray):
+        children = column.chunks
+    elif isinstance(column, pa.ExtensionArray):
+        children = [column.storage]
+    elif isinstance(column, pa.StructArray):
+        children = [column.field(at) for at in range(column.type.num_fields)]
+    elif isinstance(column, pa.MapArray):  # it cannot be flattened
+        children = [column.values[column.offsets[0].as_py() : column.offsets[-1].as_py()]]
+    elif hasattr(column, "flatten"):
+        children = [column.flatten()]
+    else:
+        yield column
+        return
+    for child in children:
+        yield from leaves(child)
+
+
+def _value_bytes(array: Any) -> Any:
+    """Return a NumPy array with the size of each value."""
+    kind, count = array.type, len(array)
+    if not count:
+        return np.zeros(0, np.int64)
+    if pa.types.is_dictionary(kind):
+        sizes = _value_bytes(array.dictionary)
+        return sizes[array.indices.drop_null().to_numpy()]
+    if pa.types.is_run_end_encoded(kind):
+        runs = np.searchsorted(array.run_ends.to_numpy(), np.arange(count) + array.offset, side="right")
+        return _value_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
+    if kind in VIEW_TYPES:  # a view starts with its value's length
+        words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _WORDS_PER_VIEW)
+        return words[array.offset * _WORDS_PER_VIEW :: _WORDS_PER_VIEW]
+    if kind in _VARIABLE_TYPES:
+        word = np.int64 if kind in (pa.large_string(), pa.large_binary()) else np.int32
+        return np.diff(np.frombuffer(array.buffers()[1], word, array.offset + count + 1)[array.offset :])
+    return np.broadcast_to(max(1, array.nbytes // count), count)
