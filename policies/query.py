@@ -53,6 +53,15 @@ class Dialect(enum.StrEnum):
     D1 = "d1"
 
 
+class OwnSql(str):
+    """SQL that raylite wrote for its own use, such as a listing of the schema. Pass it wherever SQL is accepted.
+
+    The user cannot make its result smaller, so lower settings of `result_rows` and `result_bytes` do not apply to it.
+    """
+
+    __slots__ = ()
+
+
 class Statement(msgspec.Struct, frozen=True, array_like=True):
     """SQL text and its positional parameters.
 
@@ -60,6 +69,9 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         rows: For MANY, the parameters of each run.
         batch_bytes: For RUN, the size after which the rest of a read's rows go to a cursor. 0 asks for all rows.
         raw_text: Return each TEXT value with one character for each of its bytes, which need not be valid UTF-8.
+        is_own: See `OwnSql`.
+        tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
+            each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
     """
 
     sql: str
@@ -67,6 +79,8 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     rows: tuple[tuple[Value, ...], ...] = ()
     batch_bytes: int = 0
     raw_text: bool = False
+    is_own: bool = False
+    tables: tuple[str, ...] = ()
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):

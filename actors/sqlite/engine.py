@@ -11,12 +11,14 @@ A PRAGMA setting lasts until its query or interactive transaction ends.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Final
 
 import apsw
 
+from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.authorizer import changes_rows, keeps_compiled
 from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.connection import (
@@ -52,6 +54,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
+from raylite.policies.sql_tokens import quoted
 from raylite.policies.validation import check, is_small
 
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
@@ -200,7 +203,8 @@ class Engine(EngineBase):
 
     def _has_usual_plan(self, query: Query) -> bool:
         """PRAGMA settings change the programs that SQLite compiles."""
-        return query.mode is Mode.RUN and len(query.statements) == 1 and not self._has_settings
+        is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
+        return is_single and not self._has_settings
 
     def _run(self, query: Query) -> None:
         if query.transaction:
@@ -209,7 +213,7 @@ class Engine(EngineBase):
         if query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
             return
-        is_batch = query.mode is not Mode.RUN
+        is_batch = query.mode is not Mode.RUN or bool(query.statements[0].tables)
         if is_batch:
             self._internal.once("BEGIN" if self._reader else BEGIN)
         self._run_within(query)
@@ -274,11 +278,15 @@ class Engine(EngineBase):
             self._trace.row = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
+            if statement.is_own:
+                self._trace.result_limits.apply_own_limits()
             if statement.batch_bytes and query.mode is Mode.RUN:
                 self._trace.split = partial(self._batcher.first_batch, statement)
             try:
                 if statement.raw_text:
                     self._run_raw_text(statement)
+                elif statement.tables:
+                    self._run_with_tables(statement)
                 elif not self._trace.repeat(self._plain, statement):
                     self._run_one(statement)
             except UnicodeDecodeError:
@@ -288,6 +296,20 @@ class Engine(EngineBase):
                 self._trace.result_limits.discard(failed.rows)
                 self._trace.drop()
                 self._run_undecoded(statement, replacing)
+
+    def _run_with_tables(self, statement: Statement) -> None:
+        """Run a SELECT, and continue its result with whole tables. See `Statement.tables`."""
+
+        def sources() -> Iterator[Iterable[Row]]:
+            yield selected
+            for table in statement.tables:
+                yield [()]
+                yield self._plain.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
+
+        self._trace.text(statement.sql)
+        selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
+        self._trace.take(chain.from_iterable(sources()))
+        self._trace.finish()
 
     def _run_raw_text(self, statement: Statement) -> None:
         if can_wrap(statement.sql):

@@ -24,6 +24,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory
 from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded, Overloaded
 
@@ -75,8 +76,11 @@ class HostMemory:
         heap = config.sqlite_heap_bytes
         self._pressure_bytes, self._stop_bytes = heap // 2, heap * 3 // 4
         self._suspect_bytes = heap // _SUSPECT_SHARE
+        # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._result_bytes = (
-            config.result_bytes + _ROW_OVERHEAD_BYTES * config.result_rows + RESULT_RESERVE_BYTES
+            max(config.result_bytes, limits.ROW_BYTES)
+            + _ROW_OVERHEAD_BYTES * config.result_rows
+            + RESULT_RESERVE_BYTES
         )
         self._meters: dict[Meter, None] = {}  # threads change it, so read it through a copy
         self._turn: Meter | None = None

@@ -11,7 +11,7 @@ from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.statement_cache import CompiledStatement
 from raylite.policies import limits
-from raylite.policies.config import Config
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded
 
 _ADVICE: Final = (
@@ -50,7 +50,11 @@ class ResultLimits:
         if self.is_wide:  # the previous query failed before it returned rows
             self.restore_value_limit()
         self.rows = self.bytes = self._name_bytes_per_row = 0
-        self._max_bytes, self._is_d1 = self._config.result_bytes, False
+        self._max_rows, self._max_bytes, self._is_d1 = (
+            self._config.result_rows,
+            self._config.result_bytes,
+            False,
+        )
 
     @property
     def is_exceeded(self) -> bool:
@@ -67,6 +71,11 @@ class ResultLimits:
         for row in rows:
             self.rows -= 1
             self.bytes -= row_bytes(row) + self._name_bytes_per_row
+
+    def apply_own_limits(self) -> None:
+        """Give the current query at least the default limits, because it is raylite's own."""
+        self._max_rows = max(self._max_rows, DEFAULT_CONFIG.result_rows)
+        self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)
 
     def apply_d1_limits(self) -> None:
         """Apply the HTTP API's limits to the current query."""

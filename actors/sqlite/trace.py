@@ -387,7 +387,8 @@ class Tracer:
             is_reported = current.compiled.columns or self.loaded <= limits.FILE_RESULT_STATEMENTS
             if not (self._keeps_results and is_reported):
                 return
-            self.result_limits.add_script_statement()
+            if current.compiled.columns:  # the number of the other reports is limited already
+                self.result_limits.add_script_statement()
             current.compiled = msgspec.structs.replace(current.compiled, sql="")  # the text can be very long
         if current is None:
             raise StatementError("the query contains no SQL statement", 1, 0)

@@ -15,6 +15,7 @@ from raylite.actors.cluster.handles import call
 from raylite.actors.rpc import remote
 from raylite.actors.service import Service
 from raylite.policies.errors import Error
+from raylite.policies.query import OwnSql
 from raylite.policies.status import Tally
 from raylite.router.cli.indexes import helping
 from raylite.router.cli.wording import MEASURES
@@ -70,14 +71,14 @@ def explained(found: Iterable[Insight], database: Database) -> list[Insight]:
     plans = [msgspec.structs.replace(one, scans=_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:
-        schema = [(str(name), str(sql)) for name, sql in database.prepare(_SCHEMA).raw()]
+        schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA)).raw()]
         for one, index in zip(scanning, helping([one.text for one in scanning], schema), strict=True):
             one.index = index
     return plans
 
 
 def _scans(text: str, database: Database) -> tuple[str, ...]:
-    asked = database.prepare(f"EXPLAIN QUERY PLAN {text}").bind(*without_values(text))
+    asked = database.prepare(OwnSql(f"EXPLAIN QUERY PLAN {text}")).bind(*without_values(text))
     with suppress(Error):
         plan = [str(row[-1]) for row in asked.raw()]
         return tuple([one for one in plan if " AUTOMATIC " in one or _reads_a_table(one)])

@@ -29,6 +29,7 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
+from raylite.policies.query import OwnSql
 from raylite.policies.sql_tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.transfer.input_files import read_utf8
@@ -218,7 +219,7 @@ async def _import(database: AsyncDatabase, migration: Migration, progress: Watch
 async def _applied(database: AsyncDatabase) -> frozenset[str]:
     """The names of migrations that the primary has."""
     try:
-        rows = await database.prepare(f'SELECT name FROM "{TABLE}"').raw()
+        rows = await database.prepare(OwnSql(f'SELECT name FROM "{TABLE}"')).raw()
     except StatementError as error:
         if f"no such table: {TABLE}" not in error.message:
             raise

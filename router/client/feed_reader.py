@@ -34,7 +34,8 @@ Fields = dict[str, Value | list[str]]
 Operation = Literal["insert", "update", "delete", "schema", "gap"]
 
 _ENDS: Final = Statement(
-    f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})"
+    f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
+    is_own=True,
 )
 _PAGE: Final = f"""
     WITH start(position) AS (SELECT coalesce(?1, (
@@ -132,7 +133,8 @@ class FeedReader:
     async def read_page(self) -> list[Change]:
         """Return the changes of the next page without waiting. There may be none, even before the end."""
         cursor = self._cursor
-        page = Statement(_PAGE, (cursor.position, cursor.count == WHOLE_RECORD) if cursor else (None, True))
+        start = (cursor.position, cursor.count == WHOLE_RECORD) if cursor else (None, True)
+        page = Statement(_PAGE, start, is_own=True)
         while True:
             answer = await self._ask(_ENDS, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])

@@ -1,4 +1,4 @@
-"""Reads the rows of the feed's tables and the matching cursor in one statement, so that both come from one state."""
+"""Reads the rows of the feed's tables and the matching cursor in one query, so that both come from one state."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from raylite.policies.bookmark import origin
 from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.feed import CHANGES_TABLE, SETTINGS_TABLE, WHOLE_RECORD, Cursor, Settings, Table, folded
 from raylite.policies.query import Statement, Value
-from raylite.policies.sql_tokens import quoted
 from raylite.router.client.askers import Asker
 from raylite.router.client.cursors import AsyncRowStream, Batch
 from raylite.router.client.feed_reader import Fields, ask_feed, no_feed
@@ -24,7 +23,8 @@ _STATE: Final = f"""
         position - (SELECT min(position) FROM {CHANGES_TABLE})
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
-_STATE_COLUMNS: Final = 4
+_SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
+"""Has its own text, because statistics and the choice of a connection go by the text."""
 _ATTEMPTS: Final = 5
 
 
@@ -38,12 +38,12 @@ class FeedState(NamedTuple):
 
 async def read_state(asker: Asker, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
-    answer = await ask_feed(asker, [Statement(_STATE)], seconds)
+    answer = await ask_feed(asker, [Statement(_STATE, is_own=True)], seconds)
     return None if answer is None else _state_of(asker, answer.results[0].rows[0])
 
 
 def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
-    position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row[:_STATE_COLUMNS])
+    position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
     cursor = Cursor(origin(asker.database_id).history, position, WHOLE_RECORD, transaction)
     return FeedState(msgspec.json.decode(settings, type=Settings), str(cursor), size)
 
@@ -57,7 +57,8 @@ class AsyncSnapshot:
     """
 
     def __init__(self, stream: AsyncRowStream, tables: Sequence[Table], cursor: str, first: Batch) -> None:
-        self._stream, self._tables, self._unread = stream, tables, deque(first)
+        self._stream, self._unread = stream, deque(first)
+        self._tables, self._index = tables, -1
         self.cursor = cursor
         self.tables: dict[str, Fields] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
@@ -74,24 +75,30 @@ class AsyncSnapshot:
         return self
 
     async def __anext__(self) -> tuple[str, Row]:
-        if not self._unread:
-            await self.fill()
+        await self.fill()
         if (row := self.take()) is None:
             raise StopAsyncIteration
         return row
 
     async def fill(self) -> None:
-        """Internal: fetch the next batch, if there is one."""
-        self._unread += await anext(self._stream, [])
+        """Internal: fetch batches until a row is ready or the snapshot has ended."""
+        while not self._has_row() and (batch := await anext(self._stream, [])):
+            self._unread += batch
 
     def take(self) -> tuple[str, Row] | None:
         """Internal: return the next row that was fetched, or None."""
-        if not self._unread:
+        if not self._has_row():
             return None
         self._stream.note_use()
-        row = self._unread.popleft()
-        table = self._tables[cast("int", row[-1])]
-        return table.name, dict(zip(table.columns, row, strict=False))
+        table = self._tables[self._index]
+        return table.name, dict(zip(table.columns, self._unread.popleft(), strict=True))
+
+    def _has_row(self) -> bool:
+        """Return whether a row is ready, after skipping the empty rows that start each table."""
+        while self._unread and not self._unread[0]:
+            self._unread.popleft()
+            self._index += 1
+        return bool(self._unread)
 
     async def close(self) -> None:
         """Discard the unread rows. See `Snapshot.close`."""
@@ -106,8 +113,9 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
         if state is None:
             raise no_feed(asker)
         tables = _chosen(state.settings, names)
+        select = Statement(_SNAPSHOT, is_own=True, tables=tuple(one.name for one in tables))
         try:
-            stream = await AsyncStatement(asker, Statement(_select(tables))).stream(timeout=seconds)
+            stream = await AsyncStatement(asker, select).stream(timeout=seconds)
         except StatementError:
             state = await read_state(asker, seconds)
             if state is not None and _chosen(state.settings, names) == tables:
@@ -133,13 +141,3 @@ def _chosen(settings: Settings, names: Sequence[str]) -> list[Table]:
                 f"the table {name!r} is not in the change feed", "Call `enable_changes()` for it first."
             )
     return [tables[key] for key in dict.fromkeys(map(folded, names)) or tables]
-
-
-def _select(tables: Sequence[Table]) -> str:
-    """Return SQL for the feed's state, followed by each row with its table's index in the last column."""
-    width = max([_STATE_COLUMNS, *(len(one.columns) for one in tables)])
-    selects = [f"SELECT *{', NULL' * (width - _STATE_COLUMNS + 1)} FROM ({_STATE})"]
-    for index, table in enumerate(tables):
-        padding = ", NULL" * (width - len(table.columns))
-        selects.append(f"SELECT *{padding}, {index} FROM {quoted(table.name)}")
-    return " UNION ALL ".join(selects)

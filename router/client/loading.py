@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from raylite.actors.transfers import Stop
 from raylite.policies.errors import ParameterError
+from raylite.policies.query import OwnSql
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.table_load import ColumnType, TableLoad
 from raylite.policies.transfer import Imported, Kind
@@ -64,7 +65,7 @@ async def describe(database: AsyncDatabase, table: str, seconds: float) -> Targe
     """Look up the columns of a table, which need not exist."""
     check_table_name(table)
     timeout = min(max(seconds, 0.001), database.seconds)
-    return Target(table, await database.prepare(COLUMNS_SQL).bind(table).raw(timeout=timeout))
+    return Target(table, await database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw(timeout=timeout))
 
 
 def loaded(
@@ -100,7 +101,7 @@ async def export_table(
     if not target.columns:
         raise ParameterError(f"there is no table {target.table!r} to export")
     session = database.with_session(FIRST_PRIMARY)
-    select = session.prepare(f"SELECT * FROM {quoted(target.table)}")
+    select = session.prepare(OwnSql(f"SELECT * FROM {quoted(target.table)}"))
     with Output(path, table_format, stop) as output:
         async with await select.stream(timeout=max(stop.left, 0.001)) as rows:
             await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)

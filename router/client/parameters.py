@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
 from raylite.policies.sql_tokens import TokenKind, tokens_of
 from raylite.policies.validation import check
 from raylite.router.client.conversion import Bindable, to_value, type_name
@@ -52,7 +52,9 @@ def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statemen
     """Validate a statement or script and return it. Raise the same errors as the server would."""
     if not isinstance(sql, str):
         raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
-    statement = Statement(sql, params)
+    statement = (
+        Statement(str(sql), params, is_own=True) if sql.__class__ is OwnSql else Statement(sql, params)
+    )
     check(Query("", mode, (statement,), "", 0.0))
     return statement
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import overload
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import Mode, Value
+from raylite.policies.query import Mode, OwnSql, Value
 from raylite.policies.query import Statement as Text
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.conversion import type_name
@@ -57,7 +57,8 @@ class AsyncStatement:
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
-        return AsyncStatement(self._asker, checked(Mode.RUN, self.sql, values(values_)))
+        sql = OwnSql(self.sql) if self._text.is_own else self._text.sql
+        return AsyncStatement(self._asker, checked(Mode.RUN, sql, values(values_)))
 
     async def all(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return all of its rows, with metadata. See `Statement.all`.

@@ -26,7 +26,7 @@ from raylite.policies.errors import (
     ParameterError,
     Unavailable,
 )
-from raylite.policies.query import Value
+from raylite.policies.query import OwnSql, Value
 from raylite.policies.sql_tokens import quoted
 from raylite.policies.vectors import (
     CREATE_REQUESTS,
@@ -56,7 +56,7 @@ _TABLE: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT L
 
 async def list_indexes(database: AsyncDatabase, timeout: float | None) -> list[VectorIndex]:
     """See `Database.vector_indexes`."""
-    [(listed,)] = (await database.execute("SELECT raylite_vector_indexes()", timeout=timeout)).rows
+    [(listed,)] = (await database.execute(OwnSql("SELECT raylite_vector_indexes()"), timeout=timeout)).rows
     return msgspec.json.decode(str(listed), type=list[VectorIndex])
 
 
@@ -220,7 +220,7 @@ class _Work:
         return next((one for one in found if column_key(one) == key), None)
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
-        return (await self._session.execute(sql, params, timeout=self._seconds())).rows
+        return (await self._session.execute(OwnSql(sql), params, timeout=self._seconds())).rows
 
     def _seconds(self) -> float:
         self._check()

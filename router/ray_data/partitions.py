@@ -16,7 +16,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import Value
+from raylite.policies.query import OwnSql, Value
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
@@ -112,7 +112,8 @@ def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column,
     found: list[Column] = []
     for start in range(0, len(names), _AT_ONCE):
         some = names[start : start + _AT_ONCE]
-        row = source.prepare(f"SELECT {', '.join(map(_facts, some))} FROM ({inner})").bind(*params).raw()[0]
+        facts = OwnSql(f"SELECT {', '.join(map(_facts, some))} FROM ({inner})")
+        row = source.prepare(facts).bind(*params).raw()[0]
         found += [_column(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)]
     return tuple(found)
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raylite.policies.errors import Error, Invalid, OutcomeNotKept, OutcomeUnknown, Unavailable
+from raylite.policies.query import OwnSql
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 
@@ -161,7 +162,7 @@ class TaskQueue(TaskProcessorAdapter):
         Raises:
             KeyError: The task does not exist. A finished task is deleted after one day.
         """
-        find = self._database.prepare("SELECT status, created, result FROM serve_tasks WHERE id = ?")
+        find = self._database.prepare(OwnSql("SELECT status, created, result FROM serve_tasks WHERE id = ?"))
         found = find.bind(task_id).first()
         if found is None:
             raise KeyError(f"task {task_id} does not exist (finished tasks are deleted after one day)")
@@ -184,7 +185,7 @@ class TaskQueue(TaskProcessorAdapter):
     def get_metrics_sync(self) -> dict[str, Any]:
         """Return a dict that maps each task status to the number of tasks in this queue that have the status."""
         count = "SELECT status, count(*) AS tasks FROM serve_tasks WHERE queue = ? GROUP BY status"
-        found = self._database.prepare(count).bind(self._config.queue_name).all().results
+        found = self._database.prepare(OwnSql(count)).bind(self._config.queue_name).all().results
         return {str(one["status"]): one["tasks"] for one in found}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
@@ -272,7 +273,11 @@ class TaskQueue(TaskProcessorAdapter):
         """
         mine = json.dumps(uuid.uuid4().hex)
         try:
-            task = self._database.prepare(take).bind(_HOLD_SECONDS, mine, self._config.queue_name).first()
+            task = (
+                self._database.prepare(OwnSql(take))
+                .bind(_HOLD_SECONDS, mine, self._config.queue_name)
+                .first()
+            )
         except (OutcomeUnknown, OutcomeNotKept):
             task = self._taken(mine)
         if task is None:
@@ -309,7 +314,7 @@ class TaskQueue(TaskProcessorAdapter):
         while not self._stopping.wait(_LOOK_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 self._database.prepare(find).bind(_HOLD_SECONDS, *of).run()
-                return self._database.prepare(tell).bind(*of).first()
+                return self._database.prepare(OwnSql(tell)).bind(*of).first()
         return None
 
     def _hold(self, task: dict[str, Any], ended: threading.Event) -> None:

@@ -147,6 +147,33 @@ def test_large_snapshot_streams_one_state(db, monkeypatch):
     assert [*db.snapshot("WIDE", "wide").tables] == ["wide"]
 
 
+def test_snapshot_meets_no_limit_that_its_tables_do_not_meet(system):
+    db, large = new_database(), bytes(3 << 20)
+    names = [f"t{number}" for number in range(limits.FEED_TABLES - 1)]
+    columns = [f"c{number}" for number in range(2000)]
+    db.batch([f"CREATE TABLE wide ({', '.join(columns)})", *(f"CREATE TABLE {name} (x)" for name in names)])
+    db.exec("INSERT INTO wide (c1999) VALUES (1); INSERT INTO t7 VALUES (NULL)")
+    db.executemany("INSERT INTO t200 VALUES (?)", [[large]] * 3)
+    db.enable_changes("wide", *names)
+    expected = [
+        ("wide", dict.fromkeys(columns) | {"c1999": 1}),
+        ("t7", {"x": None}),
+        *[("t200", {"x": large})] * 3,
+    ]
+    for source in (db, current_session(db)):
+        with source.snapshot() as snapshot:
+            assert list(snapshot) == expected
+
+
+@pytest.mark.parametrize("batch_rows", [1, 2, 3])
+def test_snapshot_continues_after_batches_without_rows(system, monkeypatch, batch_rows):
+    monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 128 * batch_rows)
+    db = new_database()
+    db.batch([*(f"CREATE TABLE {name} (x)" for name in "abcdefgh"), "INSERT INTO e VALUES (5), (6)"])
+    db.enable_changes(*"abcdefgh")
+    assert list(db.snapshot()) == [("e", {"x": 5}), ("e", {"x": 6})]
+
+
 def test_restore_rejects_later_cursors_although_their_positions_are_reused(db):
     session = db.with_session()
     session.execute(INSERT, ["a"])

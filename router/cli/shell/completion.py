@@ -12,6 +12,7 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion, Path
 from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
+from raylite.policies.query import OwnSql
 from raylite.policies.sql_tokens import Token, TokenKind, tokens
 from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.escaping import escape
@@ -104,7 +105,7 @@ class ShellCompleter(Completer):
     def _lookup(self, sql: str, *parameters: str) -> list[str]:
         """Return the names that a query finds. A failure must not disturb typing, so it gives no names."""
         try:
-            statement = self._database().prepare(f"{sql} LIMIT {LOOKUP_NAMES}").bind(*parameters)
+            statement = self._database().prepare(OwnSql(f"{sql} LIMIT {LOOKUP_NAMES}")).bind(*parameters)
             return [str(name) for (name,) in statement.raw(timeout=LOOKUP_SECONDS)]
         except Error:
             return []

@@ -10,7 +10,7 @@ from typing import Final, cast
 from raylite.actors.machine import boottime
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
-from raylite.policies.query import Answer, Value
+from raylite.policies.query import Answer, OwnSql, Value
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.policies.sql_tokens import main_keyword
 from raylite.router.client.session_order import SessionAsker
@@ -111,8 +111,8 @@ class ShellConnection:
             self._track_transaction()
 
     def rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
-        """Return all rows of a small query."""
-        with self.execute(sql, parameters) as cursor:
+        """Return all rows of one of the shell's own queries."""
+        with self.execute(OwnSql(sql), parameters) as cursor:
             return cursor.fetchall()
 
     @contextmanager

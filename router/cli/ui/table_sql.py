@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raylite.policies.errors import StatementError
-from raylite.policies.query import Value
+from raylite.policies.query import OwnSql, Value
 from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.cli.ui.values import SHOWN_LENGTH, parse
 from raylite.router.client.sync import Database, Past
@@ -225,4 +225,4 @@ def describe(source: Source, name: str) -> Table:
 
 def fetch(source: Source, sql: Sql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
-    return source.prepare(OWN_QUERY + sql.text).bind(*sql.params).raw(timeout=timeout)
+    return source.prepare(OwnSql(OWN_QUERY + sql.text)).bind(*sql.params).raw(timeout=timeout)

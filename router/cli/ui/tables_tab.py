@@ -16,7 +16,7 @@ from typing import Any, Final
 from nicegui import ui
 
 from raylite.policies.errors import Error
-from raylite.policies.query import Value
+from raylite.policies.query import OwnSql, Value
 from raylite.router.cli.ui.dialogs import ask_for_row, confirm
 from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
 from raylite.router.cli.ui.filter_bar import FilterBar
@@ -236,7 +236,7 @@ class TablesTab:
 
 
 def _write_table(source: Source, table: Table, sql: Sql, form: str, path: Path) -> None:
-    with source.prepare(OWN_QUERY + sql.text).bind(*sql.params).stream() as stream:
+    with source.prepare(OwnSql(OWN_QUERY + sql.text)).bind(*sql.params).stream() as stream:
         write_rows(path, form, [column.name for column in table.columns], stream)
 
 

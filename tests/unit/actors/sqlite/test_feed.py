@@ -4,6 +4,7 @@ import asyncio
 import random
 import tempfile
 import tracemalloc
+from contextlib import closing
 from types import SimpleNamespace
 
 import msgspec
@@ -11,6 +12,7 @@ import pytest
 from tests.feed_mirror import Mirror
 
 from raylite.actors import machine
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.feed_buffer import ChangeBuffer
 from raylite.actors.sqlite.feed_recorder import Recorder
@@ -594,6 +596,25 @@ def test_bad_settings_change_nothing(db, monkeypatch):
     with pytest.raises(LimitExceeded):
         db.alter(enable=("u",))
     assert db.info() == before
+
+
+def test_tables_of_a_statement_come_from_the_state_of_its_select(db):
+    db.script("CREATE TABLE u (x); INSERT INTO t VALUES (1, 1); INSERT INTO u VALUES (1)")
+    later = []
+
+    def start(first):
+        db.run("UPDATE u SET x = 2", "UPDATE t SET a = 2")
+
+    sink = SimpleNamespace(
+        check_space=lambda _: None,
+        check=lambda: None,
+        start=start,
+        add=lambda rows, is_last: later.extend(rows),
+    )
+    statement = Statement("SELECT a FROM t", batch_bytes=1, tables=("t", "u"))
+    with closing(Engine.beside(str(db.folder / "db"))) as reader:
+        execution = reader.execute(Query("id", Mode.RUN, (statement,), "", SECONDS), SECONDS, sink=sink)
+    assert [*execution.results[0].rows, *later] == [(1,), (), (1, 1), (), (1,)]
 
 
 def test_snapshot_starts_again_if_a_column_changes_meanwhile(db, monkeypatch):
