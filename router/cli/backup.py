@@ -94,7 +94,7 @@ async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str)
 
     async def flush(primary: Primary, database_id: str) -> None:
         try:
-            await primary.span(database_id)
+            await primary.flush()
         except Error as error:
             failures[database_id] = error.summary
         else:
