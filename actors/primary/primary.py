@@ -81,6 +81,7 @@ class Primary(ControlMethods):
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
+        self._replaces_corrupt_file = False
         self._restart, self._shutdown = RestartTimer(self), Shutdown()
         self._generation: Generation | None = None
         self._opening = Opening(config.database, config.database_id, self._epoch)
@@ -244,6 +245,7 @@ class Primary(ControlMethods):
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
+        self._replaces_corrupt_file = self._directory.is_forgotten()
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
         self._cursors = Cursors(
@@ -321,8 +323,8 @@ class Primary(ControlMethods):
         return PrimaryFile(generation, writer, self._hand_over.put, self.settings.config, hosted=hosted)
 
     def _damaged(self, generation: Generation, error: Exception) -> None:
-        """Ends this process: the next one builds the copy anew. Damage that comes back at once is in the log itself."""
-        if generation.is_new and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
+        """Restart with an empty file, unless that was just done. Then the corruption is in the log itself."""
+        if self._replaces_corrupt_file and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
             cause = error.summary if isinstance(error, Error) else str(error)
             self._problem = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "

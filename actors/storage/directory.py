@@ -223,6 +223,10 @@ class Directory:
         """From now on no generation can begin with what is in the directory."""
         (self.path / _RECORD).unlink(missing_ok=True)
 
+    def is_forgotten(self) -> bool:
+        """Return whether the last owner left a file and called `forget`, as it does when the file is corrupt."""
+        return not (self.path / _RECORD).exists() and bool(self.folders())
+
     def folders(self) -> list[Path]:
         """The folders of generations, oldest first."""
         return sorted(self.path.glob(f"{_FOLDER}{'[0-9]' * _FOLDER_DIGITS}"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from tests.simulation.system.helpers import (
     rows,
     used,
 )
+from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
@@ -23,6 +25,7 @@ from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import Config
 from raylite.policies.errors import (
     Corrupt,
     Error,
@@ -34,7 +37,6 @@ from raylite.policies.system import primary_name
 @pytest.mark.parametrize("first", [0, 4096])
 def test_corrupt_file_is_rebuilt(first: int) -> None:
     async def use(system: System, driver: Driver) -> None:
-        limits.DAMAGED_AGAIN_SECONDS = 30.0  # the catalogue's file is new, so its rebuild waits this long
         limits.WAL_CHECKPOINT_BYTES = 8192
         database = await prepared(driver, "shop")
         for number in range(60):
@@ -52,6 +54,33 @@ def test_corrupt_file_is_rebuilt(first: int) -> None:
             assert len(await near.prepare("SELECT n FROM t").raw()) == 60
 
     used(use)
+
+
+@pytest.mark.parametrize("placement", ["dedicated", "shared"])
+def test_new_file_is_rebuilt_at_once_and_only_a_repeated_rebuild_waits(placement):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await insert(database, 1)
+
+        async def is_rebuilt_after_corruption():
+            primary = system.service(primary_name("shop"))
+            context = contextvars.copy_context()
+            context.run(running.set, system.find(primary.name)[0].process)
+            error = Corrupt("the database file", "page 2", "malformed")
+            system.loop.call_soon(primary._dispatcher.damaged, error, context=context)
+            await asyncio.sleep(5)
+            assert await rows(database) == [1]
+            return system.service(primary_name("shop")) is not primary
+
+        limits.DAMAGED_AGAIN_SECONDS = 30.0
+        assert await is_rebuilt_after_corruption()
+        assert not await is_rebuilt_after_corruption()
+        status = await system.service(primary_name("shop")).status()
+        assert "still corrupt" in " ".join(status.problems)
+        await asyncio.sleep(limits.DAMAGED_AGAIN_SECONDS)
+        assert await is_rebuilt_after_corruption()
+
+    used(use, config=Config(placement=placement))
 
 
 def test_corrupt_file_found_by_verify_is_rebuilt() -> None:
