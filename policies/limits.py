@@ -168,7 +168,7 @@ WATCH_POLL_SECONDS = 3.0
 WATCH_CPU_SHARE = 0.25
 """Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
 WATCH_CONNECTIONS = 2
-"""Number of live queries that a primary or replica reruns at a time. Those of read-only tokens run one at a time."""
+"""Number of fast live queries, and of slow ones, that a primary or replica reruns at a time. Read-only tokens get 1."""
 
 # Functions
 CALL_BYTES = 64 << 20

@@ -140,7 +140,7 @@ class Primary(ControlMethods):
             raise NotPrimary(self.config.database, self._epoch())
         self.idleness.end()
         if self.watchers is None:
-            self.watchers = Watchers(self, self._progress, primary=True)
+            self.watchers = Watchers(self, self._progress, self.idleness, primary=True)
         return self.watchers.submit(query, watch)
 
     def _progress(self) -> tuple[Bookmark, History]:

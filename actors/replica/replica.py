@@ -133,7 +133,7 @@ class Replica(Service):
 
     def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if self.watchers is None:
-            self.watchers = Watchers(self, self._progress, primary=False)
+            self.watchers = Watchers(self, self._progress, self.idleness, primary=False)
             self._shown.on_show = self.watchers.committed
         return self.watchers.submit(query, watch)
 

@@ -11,6 +11,7 @@ from tests.doc_examples import examples
 
 import raylite
 from raylite.router.client.background import background
+from raylite.router.client.process import process
 
 ALL = "SELECT n FROM t ORDER BY n"
 
@@ -176,3 +177,40 @@ def test_shutdown_ends_a_waiting_loop(db):
         raylite.shutdown()
         with pytest.raises(raylite.NotAllowed, match="shutdown"):
             waiting.result(60)
+
+
+@pytest.mark.parametrize("only_reads", [False, True])
+def test_endless_runs_block_no_other_live_query_and_end_with_their_clients(db, only_reads):
+    db.exec("INSERT INTO t VALUES (1)")
+    session = db.with_session("first-primary")
+    session._inner.asker._only_reads = only_reads
+    counting = (
+        "WITH RECURSIVE c(x) AS (SELECT ? UNION ALL SELECT x + 1 FROM c, t WHERE x < n) SELECT max(x) FROM c"
+    )
+    slow = [session.prepare(counting).bind(key).watch(timeout=600) for key in range(3)]
+    fast = session.prepare(ALL).watch(timeout=60)
+    for live in (fast, *slow):
+        next(live)
+
+    async def is_running():
+        copies = [await process.local.call(one, "queries") for one in ("primary:shop", "replica:shop:local")]
+        return any(one.sql == counting for queries in copies for one in queries)
+
+    async def until_running(*, expected):
+        while await is_running() != expected:
+            await asyncio.sleep(0.01)
+
+    with ThreadPoolExecutor() as pool:
+        try:
+            for live in slow:
+                pool.submit(list, live)
+                until_waiting(live)
+            db.execute("UPDATE t SET n = 1e15")
+            background.run(until_running(expected=True), 60)
+            assert next(fast).rows == [(1e15,)]
+            db.execute("UPDATE t SET n = 2e15")
+            assert next(fast).rows == [(2e15,)]
+        finally:
+            for live in slow:
+                live.close()
+    background.run(until_running(expected=False), 60)

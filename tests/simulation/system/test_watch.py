@@ -10,12 +10,14 @@ from tests.simulation.system.test_reads import delay_reads
 from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
+from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.statement_run import StatementRun
+from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.watchers import Watchers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config
-from raylite.policies.errors import DatabaseNotFound, Overloaded
+from raylite.policies.errors import DatabaseNotFound, LimitExceeded, Overloaded
 from raylite.policies.system import REGISTRY
 from raylite.router.query.read import ReadRequest
 from raylite.router.query.watch import wait_for_commit
@@ -309,3 +311,122 @@ def test_waiting_keeps_a_database_awake_but_an_unread_live_query_does_not():
         assert (await waiting).rows == [(1,), (2,)]
 
     used(use, rest_seconds=2.0)
+
+
+@pytest.mark.parametrize("actor", [PRIMARY, REPLICA])
+@pytest.mark.parametrize("waits_for", ["result", "commit"])
+def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):
+    """A full host evicts a guest that has been idle for a fraction of one poll."""
+
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        session = await near_session(driver) if actor == REPLICA else db.with_session("first-primary")
+        if waits_for == "result":
+            waiting = Consumer((session if actor == REPLICA else db).prepare(ALL)).task
+        else:
+            router, database_id = session.asker.router, session.asker.database_id
+            after = await wait_for_commit(router, database_id, "", 1, primary=True)
+            waiting = asyncio.create_task(
+                wait_for_commit(router, database_id, after, 60, primary=actor == PRIMARY)
+            )
+        copy = system.service(actor)
+        await until(lambda: copy.watchers)
+        for _ in range(80):
+            await asyncio.sleep(0.1)
+            assert copy.idleness.seconds == 0
+        waiting.cancel()
+        await until(lambda: copy.idleness.seconds > 1, 10)
+
+    used(use, config=Config(placement="shared"))
+
+
+SLOW = "SELECT count(*) + 0 * ? FROM t"
+
+
+async def slow_consumers(system, db, count, seconds, **options):
+    """Return consumers of distinct queries whose reruns take `seconds`, and a list of the reruns' start times."""
+    consumers = [Consumer(db.prepare(SLOW).bind(key), **options) for key in range(count)]
+    for one in consumers:
+        await one.reaches([0])
+    system.service(PRIMARY)._dispatcher.reads.read_inline = lambda *_: None
+    return consumers, delay_reads(SLOW, seconds)
+
+
+def test_slow_run_outlasts_its_polls_and_does_not_block_a_fast_one():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        fast = Consumer(db.prepare(ALL))
+        slow, starts = await slow_consumers(system, db, limits.WATCH_CONNECTIONS, 10.0)
+        await insert(db, 1)
+        await asyncio.sleep(2)
+        await insert(db, 2)
+        await fast.reaches([1, 2], 0.5)
+        for one in slow:
+            await until(lambda one=one: len(one.states) == 2, 10)
+        assert len(starts) == len(slow)
+
+    used(use)
+
+
+def test_query_that_was_slow_once_does_not_wait_for_slow_runs():
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        fast = Consumer(db.prepare(ALL))
+        await slow_consumers(system, db, limits.WATCH_CONNECTIONS, 25.0)
+        await insert(db, 1)
+        await asyncio.sleep(2)
+        repeat, starts = Tracer.repeat, delay_reads(ALL, 1.5)
+        await insert(db, 2)
+        await until(lambda: starts)
+        Tracer.repeat = repeat
+        await fast.reaches([1, 2], 15)
+
+    used(use)
+
+
+@pytest.mark.parametrize("timeout", [2.0, limits.WATCH_POLL_SECONDS, 4.0])
+@pytest.mark.parametrize("blockers", ["live queries", "reads"])
+def test_blocked_live_query_reaches_its_own_timeout(blockers, timeout):
+    async def use(system, driver):
+        db, sql = await prepared(driver, "shop"), "SELECT count(*), 'blocked' FROM t"
+        count = limits.WATCH_CONNECTIONS if blockers == "live queries" else 0
+        await slow_consumers(system, db, count, 25.0)
+        await insert(db, 1)
+        blocked = Consumer(db.prepare(sql), timeout=timeout)
+        await blocked.reaches([1])
+        reads = [] if count else [db.execute(SLOW, [key]) for key in range(limits.READ_CONNECTIONS + 1)]
+        reading = asyncio.gather(*reads)
+        await asyncio.sleep(2)
+        delay_reads(sql, 1.5)
+        await insert(db, 2)
+        with pytest.raises(LimitExceeded, match="wait for a read connection"):
+            await asyncio.wait_for(blocked.task, 12)
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)
+
+    used(use)
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_run_is_cancelled_when_its_client_has_left(has_successor):
+    """A later client of the same query cannot use the old run, so it must not keep that run alive."""
+
+    async def use(system, driver):
+        db = await prepared(driver, "shop")
+        (first,), _ = await slow_consumers(system, db, 1, 25.0)
+        await insert(db, 1)
+        await asyncio.sleep(8)
+        ((query, _),) = system.service(PRIMARY).under_way()
+        assert query.number not in cancelled_queries
+        await insert(db, 2)
+        first.task.cancel()
+        if has_successor:
+            Tracer.repeat = repeat
+            second = Consumer(db.prepare(SLOW).bind(0))
+            await second.reaches([2])
+            await insert(db, 3)
+            await second.reaches([3], 10)
+        await until(lambda: query.number in cancelled_queries, 8)
+
+    repeat = Tracer.repeat
+    used(use)
