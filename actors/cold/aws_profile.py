@@ -32,18 +32,34 @@ def store_options() -> dict[str, Any]:
     session = importlib.import_module("botocore.session").get_session()  # the import takes 0.2 s
     try:
         profile = session.get_scoped_config()
-    except importlib.import_module("botocore.exceptions").BotoCoreError as error:
+        endpoint = None if _is_set(*ENDPOINT_VARIABLES) else _endpoint(session, profile)
+    except (importlib.import_module("botocore.exceptions").BotoCoreError, ValueError) as error:
         raise ParameterError(
             f"the AWS profile cannot be read: {error}", "Check AWS_PROFILE and the files in ~/.aws."
         ) from error
     options: dict[str, Any] = {}
     if profile.get("region") and not _is_set(*_REGION_VARIABLES):
         options["region"] = profile["region"]
-    if profile.get("endpoint_url") and not _is_set(*ENDPOINT_VARIABLES):
-        options["endpoint"] = profile["endpoint_url"]
+    if endpoint:
+        options["endpoint"] = endpoint
     if profile and not _is_set("AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"):
         options["credential_provider"] = lambda: _credentials(session)
     return options
+
+
+def _endpoint(session: Any, profile: dict[str, Any]) -> str | None:
+    """Return the endpoint that the profile configures for S3, or None if botocore would use Amazon's."""
+    if not profile.keys() & {"endpoint_url", "services"}:
+        return None  # a client takes time and memory to create
+    botocore, config = importlib.import_module("botocore"), importlib.import_module("botocore.config")
+
+    def resolve(**options: bool) -> str:
+        # An unsigned client with the legacy defaults asks no metadata service for credentials or a region.
+        offline = config.Config(signature_version=botocore.UNSIGNED, defaults_mode="legacy", **options)
+        return str(session.create_client("s3", config=offline).meta.endpoint_url)
+
+    endpoint = resolve()
+    return None if endpoint == resolve(ignore_configured_endpoint_urls=True) else endpoint
 
 
 def _is_set(*variables: str) -> bool:

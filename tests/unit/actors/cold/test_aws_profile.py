@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from raylite.actors.cold.aws_profile import store_options
 from raylite.actors.cold.object_store import open_remote
 from raylite.policies.errors import Error, ParameterError
 
@@ -94,3 +95,57 @@ def test_unknown_profile_is_refused(put):
 def test_profile_without_credentials_is_a_raylite_error(put, line, message):
     with pytest.raises(Error, match=message):
         put(f"[default]\nregion = eu-west-3\n{line}")
+
+
+GENERAL, FOR_S3 = "http://127.0.0.1:1", "http://127.0.0.1:2"
+SERVICES = f"""
+[services storage]
+s3 =
+  endpoint_url = {FOR_S3}
+[services queues]
+sqs =
+  endpoint_url = http://127.0.0.1:3
+"""
+
+
+@pytest.fixture
+def endpoint(tmp_path, monkeypatch):
+    """Return the endpoint that raylite takes from a default profile with these lines. Send no request."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    (tmp_path / ".aws").mkdir()
+
+    def run(lines):
+        (tmp_path / ".aws/config").write_text(f"[default]\n{lines}\n{SERVICES}")
+        return store_options().get("endpoint")
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("region = eu-west-3", None),
+        (f"endpoint_url = {GENERAL}", GENERAL),
+        ("services = storage", FOR_S3),
+        (f"services = storage\nendpoint_url = {GENERAL}", FOR_S3),
+        (f"services = queues\nendpoint_url = {GENERAL}", GENERAL),
+        ("services = queues\nregion = eu-west-3", None),
+        ("services = storage\nignore_configured_endpoint_urls = true", None),
+    ],
+)
+def test_endpoint_is_chosen_as_in_aws_tools(endpoint, lines, expected):
+    assert endpoint(lines) == expected
+
+
+def test_endpoint_variable_takes_precedence(endpoint, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT", GENERAL)
+    assert endpoint("services = storage") is None
+
+
+@pytest.mark.parametrize("lines", ["services = missing", "endpoint_url = no url"])
+def test_invalid_endpoint_is_refused(endpoint, lines):
+    with pytest.raises(ParameterError, match="AWS profile cannot be read"):
+        endpoint(lines)
