@@ -15,19 +15,27 @@ from raylite.policies.system import Node, Settings
 from raylite.router.cli import cluster
 
 MOUNTS = [
-    ("/", "ext4", "rw"),
-    ("/shared", "autofs", "rw"),
-    ("/shared", "nfs4", "rw"),
-    ("/shared/scratch", "xfs", "rw"),
-    ("/bucket", "fuse.s3fs", "rw"),
-    ("/mnt/c", "9p", "rw,aname=drvfs;path=C:\\"),
-    ("/sandbox", "9p", "rw"),
+    ("none", "/", "ext4", "rw"),
+    ("none", "/shared", "autofs", "rw"),
+    ("none", "/shared", "nfs4", "rw"),
+    ("none", "/shared/scratch", "xfs", "rw"),
+    ("none", "/bucket", "fuse.s3fs", "rw"),
+    ("mountpoint-s3", "/s3", "fuse", "rw"),
+    ("blobfuse2", "/azure", "fuse", "rw"),
+    ("sshfs#host:", "/remote", "fuse", "rw"),
+    ("encfs", "/encrypted", "fuse", "rw"),
+    ("nfs", "/pool", "zfs", "rw"),
+    ("none", "/mnt/c", "9p", "rw,aname=drvfs;path=C:\\"),
+    ("none", "/sandbox", "9p", "rw"),
 ]
 
 
 @pytest.fixture(autouse=True)
 def mounts(monkeypatch):
-    found = [SimpleNamespace(mountpoint=path, fstype=kind, opts=options) for path, kind, options in MOUNTS]
+    found = [
+        SimpleNamespace(device=device, mountpoint=path, fstype=kind, opts=options)
+        for device, path, kind, options in MOUNTS
+    ]
     monkeypatch.setattr(psutil, "disk_partitions", lambda all: found if all else found[:1])
 
 
@@ -40,6 +48,11 @@ def mounts(monkeypatch):
         ("/shared2", ""),
         ("/shared/scratch/data", ""),
         ("/bucket/data", "s3fs"),
+        ("/s3/data", "mountpoint-s3"),
+        ("/azure/data", "blobfuse2"),
+        ("/remote/data", "sshfs"),
+        ("/encrypted/data", ""),
+        ("/pool/data", ""),
         ("/mnt/c/Users", "drvfs"),
         ("/sandbox/data", ""),
     ],
