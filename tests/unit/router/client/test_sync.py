@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -317,3 +319,19 @@ def test_select_on_a_blocked_loop_mentions_no_possible_write(
     with pytest.raises(TransactionLost):
         transaction.commit()
     assert Mode.COMMIT not in [one.mode for _, one, _ in world.asked]
+
+
+def test_background_loop_closes_after_the_program_replaces_the_loop_policy() -> None:
+    """uvicorn 0.34 installs uvloop's policy when it starts."""
+    program = """
+import asyncio, uvloop
+from raylite.router.client.background import background
+background.run(asyncio.sleep(0))
+loop = background.loop
+asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+background.stop()
+assert loop.is_closed()
+"""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
