@@ -6,10 +6,21 @@
 #
 #   ray get-auth-token --generate          # once; writes ~/.ray/auth_token, which is copied to the nodes
 #   export RAY_AUTH_MODE=token
-#   pip install boto3
+#   pip install -c constraints.txt . boto3
 #   ray up cluster.yaml
 #   ray exec cluster.yaml 'ray status'     # repeat until all six workers are listed
 #   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite up --cold s3://bucket/prefix'
+#
+# To stop the cluster, stop the clients that write, and upload to cold storage first:
+#
+#   ray exec cluster.yaml 'RAY_ADDRESS=127.0.0.1:6379 raylite down' && ray down cluster.yaml
+#
+# WARNING: after the first `ray up`, do not change the SSH key, or the `node_config` of the head or a storage node. Ray
+# would replace those nodes, running or stopped, with nodes that have empty disks. The head's `node_config` is shared by
+# all of them. To change an instance type or a disk size, see "Replacing nodes on AWS" in docs/operations/nodes.md.
+#
+# Versions: every node needs the same version of Ray, and of Python down to the patch number. constraints.txt pins the
+# packages, also for nodes that start months later. The image fixes Python, so use one Ubuntu release for all nodes.
 #
 # Fault tolerance: a database's five followers run on different nodes, at most two in a zone. Losing any two nodes or
 # any one zone therefore loses no acknowledged write. Databases also stay available, unless the head node is lost.
@@ -92,11 +103,11 @@ rsync_filter: [".gitignore"]
 
 setup_commands:
   - sudo apt-get update && sudo apt-get install -y python3-venv
-  - python3 -m venv ~/venv && ~/venv/bin/pip install ~/raylite
+  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite/constraints.txt ~/raylite
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 head_setup_commands:
-  - ~/venv/bin/pip install boto3
+  - ~/venv/bin/pip install -c ~/raylite/constraints.txt boto3
 worker_setup_commands: []
 
 head_start_ray_commands:

@@ -5,9 +5,11 @@
 # This file needs the KubeRay operator 1.5.1 or later, and an image with Ray and raylite. Build the image in a clone of
 # the repository, with this Dockerfile:
 #
-#   FROM rayproject/ray:2.60.0-py311
+#   FROM rayproject/ray:2.61.0-py311
 #   COPY --chown=1000:100 . /tmp/raylite
-#   RUN pip install /tmp/raylite
+#   RUN pip install -c /tmp/raylite/constraints.txt /tmp/raylite
+#
+# Every pod needs the same versions of Ray and Python, so give each build its own tag, and never push to a tag again.
 #
 # Fill in the image, zones and storage below, then run:
 #
@@ -71,7 +73,7 @@ items:
     kind: RayCluster
     metadata: {name: raylite}
     spec:
-      rayVersion: 2.60.0
+      rayVersion: 2.61.0
       authOptions: {mode: token}
       # gcsFaultToleranceOptions: {redisAddress: "redis:6379"}
       headGroupSpec:
@@ -85,7 +87,7 @@ items:
             containers:
               - &container
                 name: ray
-                image: registry.example/raylite
+                image: registry.example/raylite:TAG
                 env:
                   - &data {name: RAYLITE_DATA, value: /data}
                   - &priority {name: RAY_worker_niceness, value: "0"}

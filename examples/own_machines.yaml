@@ -1,6 +1,9 @@
-# A Ray cluster for raylite on your own machines. Each machine needs ssh, rsync, and Python 3.11 or later with venv.
+# A Ray cluster for raylite on your own machines. Each machine needs ssh, rsync, and Python 3.11 to 3.14 with venv.
 # Each also needs a file ~/region that holds the name of its region. Any name works. raylite has built-in coordinates
 # for D1's location hints (enam, weur, apac, ...).
+#
+# Versions: `python3 --version` must be the same on every machine, down to the patch number, or Ray refuses the machine.
+# constraints.txt pins Ray and the other packages, also for machines that you add later.
 #
 # Fill in the addresses and the ssh user below, then run these commands from the repository's root:
 #
@@ -39,7 +42,7 @@ rsync_exclude: [".git", ".venv", ".hypothesis", "__pycache__"]
 rsync_filter: [".gitignore"]
 
 setup_commands:
-  - python3 -m venv ~/venv && ~/venv/bin/pip install ~/raylite
+  - python3 -m venv ~/venv && ~/venv/bin/pip install -c ~/raylite/constraints.txt ~/raylite
   - grep -q venv/bin ~/.bashrc || sed -i '1i export PATH=$HOME/venv/bin:$PATH RAY_AUTH_MODE=token' ~/.bashrc
   - grep -q RAY_gcs_rpc ~/.bashrc || sed -i '1i export RAY_gcs_rpc_server_reconnect_timeout_s=86400' ~/.bashrc
 

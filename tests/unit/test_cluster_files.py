@@ -1,6 +1,8 @@
 """The cluster configurations are valid for Ray, and provide what their comments promise."""
 
 import copy
+import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -65,6 +67,29 @@ def test_ray_accepts_the_file_and_its_nodes_outlive_the_head(name):
         assert "RAY_worker_niceness=0" in start
         assert f"{HEAD_TIMEOUT}=86400" in start
     assert "RAY_ADDRESS=127.0.0.1:6379 raylite up" in (ROOT / name).read_text()
+
+
+def pinned():
+    return set(re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
+
+
+def test_constraints_pin_the_versions_of_the_lock():
+    packages = tomllib.loads((ROOT / "uv.lock").read_text())["package"]
+    locked = {(one["name"], one["version"]) for one in packages if one["name"] != "raylite"}
+    assert pinned() == locked, "Run the command at the top of constraints.txt."
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml", "examples/kuberay.yaml"])
+def test_nodes_install_only_pinned_versions(name):
+    installs = re.findall(r"pip install .*", (ROOT / name).read_text())
+    assert installs
+    assert [one for one in installs if not re.match(r"pip install -c \S*constraints\.txt ", one)] == []
+
+
+def test_kubernetes_image_has_the_pinned_ray():
+    (cluster,), version = kubernetes("RayCluster"), dict(pinned())["ray"]
+    assert cluster["spec"]["rayVersion"] == version
+    assert f"FROM rayproject/ray:{version}-" in (ROOT / "examples/kuberay.yaml").read_text()
 
 
 def test_aws_cluster_uses_only_its_fixed_workers_and_survives_a_zone():

@@ -39,7 +39,15 @@ class Machines:
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / "key"], check=True)
         wheels = folder / "wheels"  # these machines reach nothing but one another
         subprocess.run([sys.executable, "-m", "venv", folder / "pip"], check=True)
-        download = [f"{folder}/pip/bin/pip", "download", "-q", "-d", str(wheels)]
+        download = [
+            f"{folder}/pip/bin/pip",
+            "download",
+            "-q",
+            "-d",
+            str(wheels),
+            "-c",
+            str(ROOT / "constraints.txt"),
+        ]
         subprocess.run([*download, str(ROOT), "setuptools>=77"], check=True)
         for region in (HEAD, WORKER):
             disk = folder / region
