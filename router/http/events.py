@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Final
 
@@ -26,6 +26,7 @@ from raylite.router.http.conversation import cell, entries, session_of, weight
 from raylite.router.http.counts import Counts
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.error_text import Refused
+from raylite.router.http.event_source import is_event_source
 from raylite.router.http.event_stream import MEDIA_TYPE, Events, EventStream, Streams, event
 from raylite.router.http.guard import Rule
 from raylite.router.http.models import Account, Name, Sql
@@ -136,7 +137,8 @@ class EventRoutes:
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
         asker, may_write = await self._open(request, database, session, Dialect.RAYLITE)
-        events = _changes(asker, last_event_id or after, TableFilter(table or ()))
+        position = _position_event if is_event_source(request.scope) else _bare_id
+        events = _changes(asker, last_event_id or after, TableFilter(table or ()), position)
         return self._stream(request, database, events, may_write=may_write)
 
     async def _watch(
@@ -192,24 +194,31 @@ def _result_event(poller: ResultPoller, asked: Asked, groups: Sequence[Group]) -
     return event("result", data, f"{bookmark}.{poller.digest.hex()}")
 
 
-async def _changes(asker: SessionAsker, after: str, tables: TableFilter) -> Events:
+async def _changes(
+    asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
+) -> Events:
     if after == NOW:
         after = (await feed_info(asker)).cursor or ""
     async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
         await feed.start()
-        yield _position(after)
+        yield position(after) if after else b""
         while True:
             changes = tables.apply(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
             encoded = await aside(partial(_change_events, changes), _weight(changes))
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
-                encoded += _position(tables.cursor)
+                encoded += position(tables.cursor)
             after = tables.cursor or after
             yield encoded
 
 
-def _position(cursor: str) -> bytes:
+def _bare_id(cursor: str) -> bytes:
     """Return an id without an event. It moves the point at which the client would resume."""
-    return f"id: {cursor}\n\n".encode() if cursor else b""
+    return f"id: {cursor}\n\n".encode()
+
+
+def _position_event(cursor: str) -> bytes:
+    """Like `_bare_id`, but with data. npm's `eventsource` before version 5 ignores the id of an event without data."""
+    return event("position", {"cursor": cursor}, cursor)
 
 
 def _weight(changes: Sequence[Change]) -> int:

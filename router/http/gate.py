@@ -18,6 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from raylite.policies import limits
 from raylite.policies.rate import Rates
 from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
+from raylite.router.http.event_source import is_event_source, with_retryable_refusals
 from raylite.router.http.event_stream import MEDIA_TYPE
 from raylite.router.http.reading import caller_of
 
@@ -68,6 +69,8 @@ class Gate:
         if scope["type"] != "http":
             await self._application(scope, receive, send)
             return
+        if is_event_source(scope):
+            send = with_retryable_refusals(send)
         caller = caller_of(scope)
         refusal = self._refusal(scope, caller)
         if refusal is not None:

@@ -228,3 +228,55 @@ def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, m
             await stream.leave()
 
     served(tmp_path, case)
+
+
+EVENT_SOURCE = {"accept": "text/event-stream", "pragma": "no-cache"}
+
+
+def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
+    async def case(client):
+        db, query = await shop(client), {"table": "t", "after": "now"}
+        await db.enable_changes("t", "u")
+        plain = await Stream(client.application, "changes", query, accept="text/event-stream").opened()
+        source = await Stream(client.application, "changes", query, **EVENT_SOURCE).opened()
+        start = (await source.data("position"))["cursor"]
+        assert source.last_id == start
+        assert await plain.block() == {"id": start}
+        await db.execute("INSERT INTO u VALUES (1)")
+        assert (await source.data("position"))["cursor"] == source.last_id > start
+        for stream in (plain, source):
+            await stream.leave()
+
+        await db.execute("INSERT INTO t VALUES (1, 1)")
+        resumed = Stream(client.application, "changes", query, last_event_id=start, **EVENT_SOURCE)
+        await (await resumed.opened()).data("position")
+        assert (await resumed.data("change"))["new"] == {"id": 1, "n": 1}
+        await resumed.leave()
+
+    served(tmp_path, case)
+
+
+def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path, monkeypatch):
+    async def case(client):
+        await shop(client)
+
+        async def check(gate, status, least_retry_ms):
+            plain = Stream(gate, "watch", {"sql": ALL}, accept="text/event-stream")
+            refused, message = await plain.refusal()
+            fields = await (await Stream(gate, "watch", {"sql": ALL}, **EVENT_SOURCE).opened()).block()
+            error = json.loads(fields["data"])
+            assert (fields["event"], error["status"], error["message"]) == ("error", status, message)
+            assert refused == status
+            assert int(fields["retry"]) >= least_retry_ms
+
+        limited = Gate(client.application, rate=0.001)
+        while (status := (await Stream(limited, "watch", {"sql": "SELECT nope"}).refusal())[0]) == 400:
+            pass
+        await check(limited, status, 100_000)
+        await check(Gate(client.application, most=0), 503, 1000)
+        gate = Gate(client.application)
+        assert (await Stream(gate, "watch", {"sql": "SELECT nope"}, **EVENT_SOURCE).refusal())[0] == 400
+        monkeypatch.setattr(limits, "HTTP_STREAMS", 0)
+        await check(gate, 429, 1000)
+
+    served(tmp_path, case)

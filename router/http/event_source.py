@@ -1,0 +1,56 @@
+"""Adapts the event routes to `EventSource` clients, which never reconnect after a status other than 200.
+
+Other clients may check the status, or read every `data` line as a change, so their responses stay as they are.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from starlette.datastructures import Headers
+from starlette.types import Message, Scope, Send
+
+from raylite.router.http.event_stream import MEDIA_TYPE, event
+
+_ROUTES: Final = ("/watch", "/changes")
+_TEMPORARY: Final = (429, 503)
+_HEADERS: Final = [(b"content-type", MEDIA_TYPE.encode()), (b"cache-control", b"no-store")]
+
+
+def is_event_source(scope: Scope) -> bool:
+    """Return whether a request for a stream has the headers of an `EventSource`.
+
+    An `EventSource` fetches with the cache mode `no-store`, for which the Fetch standard adds `Pragma: no-cache`.
+    `Accept` alone would also match clients that parse the stream themselves.
+    """
+    if not scope["path"].endswith(_ROUTES):
+        return False
+    headers = Headers(scope=scope)
+    return headers.get("accept") == MEDIA_TYPE and headers.get("pragma") == "no-cache"
+
+
+def with_retryable_refusals(send: Send) -> Send:
+    """Return a `send` that turns a temporary refusal into a stream with a `retry` field and an `error` event."""
+    refusal: Message | None = None
+    body = bytearray()
+
+    async def adapted(message: Message) -> None:
+        nonlocal refusal
+        if message["type"] == "http.response.start" and message["status"] in _TEMPORARY:
+            refusal = message
+        elif refusal is None:
+            await send(message)
+        else:
+            body.extend(message.get("body", b""))
+            if not message.get("more_body"):
+                await send({**refusal, "status": 200, "headers": _HEADERS})
+                await send({**message, "body": _as_stream(refusal, body)})
+
+    return adapted
+
+
+def _as_stream(start: Message, body: bytearray) -> bytes:
+    retry_ms = 1000 * int(Headers(raw=[*start["headers"]]).get("retry-after", "1"))
+    error = msgspec.json.decode(body)["errors"][0]
+    return b"retry: %d\n%b" % (retry_ms, event("error", {"status": start["status"], **error}))
