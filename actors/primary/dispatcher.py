@@ -49,7 +49,11 @@ from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 
 class Dispatcher:
-    """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`."""
+    """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`.
+
+    Attributes:
+        drained_until: Until when new queries are rejected, because the primary is about to be stopped.
+    """
 
     def __init__(
         self,
@@ -76,7 +80,7 @@ class Dispatcher:
         self._is_stuck = False
         self._admission = workers.shared.admission if workers.shared else None
         self._admitted = self._drains = 0
-        self._drained_until = 0.0
+        self.drained_until = 0.0
         pool = workers.shared.functions if workers.shared else FunctionPool(config, 1)
         self._own_pool = None if workers.shared else pool
         site = CallSite(core.name, service.name, service.region, config, pool)
@@ -163,8 +167,11 @@ class Dispatcher:
         self.checkpointer.start_if_due()
         self.writer.schedule_soon()
 
-    async def drain(self, seconds: float) -> bool:
+    async def drain(self, seconds: float, force: bool) -> bool:
         """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
+
+        With `force`, wait only for work whose outcome a stop would leave unknown, such as a script or an import.
+        Transactions and cursors will be lost, and clients will repeat all other queries.
 
         Returns:
             Whether all ended within `seconds`, and no cursor is open. If so, the primary admits queries again only
@@ -173,15 +180,32 @@ class Dispatcher:
         self._drains += 1
         try:
             async with asyncio.timeout(seconds):
-                await wait_until(lambda: not (self._admitted or self.transactions.idle))
+                await wait_until(partial(self._drain_step, force))
         except TimeoutError:
             return False
         finally:
             self._drains -= 1
-        if self._cursors.any_open():  # a cursor can stay open for hours, so clients must not wait for it
+        if (
+            self._cursors.any_open() and not force
+        ):  # clients must not wait for one: it can stay open for hours
             return False
-        self._drained_until = boottime() + limits.SETTLED_SECONDS
+        self.drained_until = boottime() + limits.SETTLED_SECONDS
         return True
+
+    def _drain_step(self, force: bool) -> bool:
+        """Reject the scripts and jobs that have not started, and return whether the drain is complete.
+
+        Each of them commits alone, so a backlog could outlast the drain. The next primary runs them instead.
+        """
+        scripts = [
+            one for one in self._queries if one.query.mode is Mode.SCRIPT and not one.query.transaction
+        ]
+        writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteRequest)]
+        for request in writes:
+            self.writer.withdraw(request, NotPrimary(self._name, self._relay.core.epoch))
+        if force:
+            return self._admitted == len(self._queries) and all(one.is_final for one in writes)
+        return not (self._admitted or self.transactions.idle)
 
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
@@ -208,7 +232,7 @@ class Dispatcher:
         self._idleness.add(1)
         now = boottime()
         try:
-            if (self._drains or now < self._drained_until) and not (goes_on or checks_key):
+            if (self._drains or now < self.drained_until) and not (goes_on or checks_key):
                 raise NotPrimary(self._name, self._relay.core.epoch)
             if self._admission is not None and not goes_on:
                 self._admission.check(self._name, self._admitted)

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 
 from raylite.actors import threads
 from raylite.actors.primary.file import PrimaryFile, Ran
+from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.write_request import FileJob
 from raylite.actors.sqlite.load_state import Load
 from raylite.actors.storage.spool import Spool, SpoolFile
@@ -92,12 +93,10 @@ class Import:
 
 
 class Imports:
-    """The imports of one primary. apply: runs a load within so many seconds; returns its bookmark, once confirmed."""
+    """The imports of one primary. A draining primary neither opens nor starts one."""
 
-    def __init__(
-        self, owner: str, region: str, spool: Spool, apply: Callable[[str, Load, float], Awaitable[str]]
-    ) -> None:
-        self._owner, self._region, self._spool, self._apply = owner, region, spool, apply
+    def __init__(self, owner: str, region: str, spool: Spool, opening: Opening) -> None:
+        self._owner, self._region, self._spool, self._opening = owner, region, spool, opening
         self._transfers: Transfers[Import] = Transfers(owner)
         self.any_open = self._transfers.any_open
 
@@ -144,7 +143,8 @@ class Imports:
             )
         self._transfers.reserve()
         try:
-            file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
+            async with self._opening.admitted_once_open(request.database):
+                file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
         except BaseException:  # a cancellation, too; it goes on
             self._transfers.release()
             raise
@@ -156,7 +156,10 @@ class Imports:
         left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
         left.add_done_callback(lambda _: held.stop.ask())  # then nobody waits for it, and others do
         try:
-            await held.compare(request.digest)
+            async with self._opening.admitted_once_open(
+                held.database
+            ):  # so that a drain waits for the checksum
+                await held.compare(request.digest)
             bookmark = await self._apply(held.database, held.load, held.stop.left)
         finally:
             held.over.set()
@@ -166,6 +169,17 @@ class Imports:
             bookmark, load.statements, self._owner, self._region,
             load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
         )  # fmt: skip
+
+    async def _apply(self, database: str, load: Load, seconds: float) -> str:
+        """Apply a whole file. Return its bookmark or raise its error, once all that it saw has a quorum."""
+
+        def job(file: PrimaryFile, left: float, refusal: Error | None) -> Ran:
+            return file.load(load, left, refusal)
+
+        ran, mark = await self._opening.run(database, "", seconds, job)
+        if ran.execution.error is not None:
+            raise ran.execution.error
+        return str(mark)
 
     async def _close(self, transfer: str) -> None:
         await asyncio.shield(self._transfers.drop(transfer))
@@ -191,10 +205,10 @@ class PrimaryTransfers:
     name, region: the primary's.
     """
 
-    def __init__(self, name: str, region: str, spool: Spool, run: Run) -> None:
-        self._name, self._run = name, run
+    def __init__(self, name: str, region: str, spool: Spool, opening: Opening) -> None:
+        self._name, self._run = name, opening.run_once_open
         self._exports = Exports(name, spool, self._snapshot)
-        self._imports = Imports(name, region, spool, self._load)
+        self._imports = Imports(name, region, spool, opening)
 
     def answer(
         self, request: TransferRequest, connection: Connection | None
@@ -214,17 +228,6 @@ class PrimaryTransfers:
         """Ends what is under way."""
         await self._exports.stop()
         await self._imports.stop()
-
-    async def _load(self, database: str, load: Load, seconds: float) -> str:
-        """Applies a whole file; its bookmark once it is confirmed, or its error once that may be told."""
-
-        def job(file: PrimaryFile, left: float, refusal: Error | None) -> Ran:
-            return file.load(load, left, refusal)
-
-        ran, mark = await self._run(database, "", seconds, job)
-        if ran.execution.error is not None:
-            raise ran.execution.error
-        return str(mark)
 
     async def _snapshot(self, request: OpenExport) -> Taken:
         return await take(self._run, request.database, request.bookmark)

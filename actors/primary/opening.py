@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager
 
+from raylite.actors.machine import boottime
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import Ran
 from raylite.actors.primary.write_request import FileJob
@@ -26,6 +27,7 @@ class Opening:
         self._database, self._database_id, self._epoch = database, database_id, epoch
         self._decided = asyncio.Event()
         self._dispatcher: Dispatcher | None = None
+        self._drained_until = 0.0
         self.problem: StorageFull | Unreachable | None = None
 
     def failed(self, problem: StorageFull | Unreachable) -> None:
@@ -36,6 +38,7 @@ class Opening:
     def succeeded(self, dispatcher: Dispatcher) -> None:
         """From now on queries can run."""
         self.problem, self._dispatcher = None, dispatcher
+        dispatcher.drained_until = self._drained_until
         self._decided.set()
 
     def never(self) -> None:
@@ -51,6 +54,13 @@ class Opening:
             async with asyncio.timeout(seconds):
                 await self._decided.wait()
 
+    async def drain(self, seconds: float, force: bool) -> bool:
+        """See `Dispatcher.drain`. A primary that is not open has nothing to wait for, and will open drained."""
+        if self._dispatcher is not None:
+            return await self._dispatcher.drain(seconds, force)
+        self._drained_until = boottime() + limits.SETTLED_SECONDS
+        return True
+
     def ask(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
         """See `Dispatcher.submit`; raises as `_required`."""
         return self._required(query.database).submit(query, waited, caller)
@@ -62,13 +72,20 @@ class Opening:
     async def run_once_open(
         self, database: str, bookmark: str, seconds: float, job: FileJob
     ) -> tuple[Ran, Bookmark]:
-        """As `run`, for steps of transfers, which nobody sends again: a reign that begins is waited for."""
+        """As `run`, but first wait for a primary that is opening."""
         await self.wait(min(seconds, limits.TRANSFER_CALL_SECONDS))
         return await self.run(database, bookmark, seconds, job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """See `Dispatcher.admitted`; raises as `_required`."""
         return self._required(database).admitted(bookmark)
+
+    @contextlib.asynccontextmanager
+    async def admitted_once_open(self, database: str) -> AsyncGenerator[None]:
+        """As `admitted`, but first wait for a primary that is opening."""
+        await self.wait(limits.OPENING_SECONDS)
+        with self.admitted(database, ""):
+            yield
 
     def damaged(self, error: Corrupt) -> None:
         """The copy is; see `Dispatcher`."""

@@ -247,7 +247,7 @@ class Primary(ControlMethods):
             return
         self._replaces_corrupt_file = self._directory.is_forgotten()
         spool = Spool(self._directory.spool, clear=False)
-        self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening.run_once_open)
+        self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening)
         self._cursors = Cursors(
             config.database, spool.folder, self.settings.config, self.served, self._opening.damaged
         )
@@ -422,9 +422,9 @@ class Primary(ControlMethods):
         keys = self._generation.keys.memory_bytes if self._generation else 0
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
 
-    async def drain(self, seconds: float) -> bool:
-        """Prepare for a move. See `Dispatcher.drain`. A primary that is not open has nothing to wait for."""
-        return self._dispatcher is None or await self._dispatcher.drain(seconds)
+    async def drain(self, seconds: float, force: bool = False) -> bool:
+        """Prepare for a move. See `Dispatcher.drain`."""
+        return await self._opening.drain(seconds, force)
 
     def fence(self) -> None:
         """See `Service.fence`."""

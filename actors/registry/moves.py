@@ -22,7 +22,7 @@ from raylite.actors.registry.reconciler import Reconciler
 from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import database_of, primary_name
 
@@ -99,7 +99,7 @@ class Moves:
             entry = await self._databases.get(name)
             if entry.host and primary_name(name) not in stuck:
                 with contextlib.suppress(Error):
-                    await self._drain(entry)
+                    await self._drain_within(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
             await self._databases.commit(pinned.in_hosts({}))
             with contextlib.suppress(Error):  # it goes on in the background
@@ -145,14 +145,25 @@ class Moves:
     async def _drain_within(self, entry: DatabaseEntry, seconds: float) -> None:
         """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
 
-        Between two attempts the primary serves the queries that it has turned away.
-        """
-        until = boottime() + seconds
-        with contextlib.suppress(Error):
-            while not await self._drain(entry) and boottime() < until:  # noqa: ASYNC110 - the primary is remote
-                await asyncio.sleep(_SERVING_SECONDS)
+        Between two attempts the primary serves the queries that it has turned away. The last attempt gives up the open
+        transactions and cursors. A primary that does not respond counts as drained.
 
-    async def _drain(self, entry: DatabaseEntry) -> bool:
+        Raises:
+            Unreachable: The primary is running a script or an import, whose client could not learn the outcome.
+        """
+        until, is_drained = boottime() + seconds, True
+        with contextlib.suppress(Error):
+            while not await self._drain(entry):
+                if boottime() >= until:
+                    is_drained = await self._drain(entry, force=True)
+                    break
+                await asyncio.sleep(_SERVING_SECONDS)
+        if not is_drained:
+            raise Unreachable(
+                primary_name(entry.name), "the move waits for a running script, import or restore"
+            )
+
+    async def _drain(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
         seconds = DRAIN_SECONDS + limits.REGISTRY_SECONDS
         primary = self._cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
-        return await primary.drain(DRAIN_SECONDS)
+        return await primary.drain(DRAIN_SECONDS, force)

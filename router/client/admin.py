@@ -11,7 +11,7 @@ from raylite.actors.cluster.handles import RaySurroundings, changing
 from raylite.actors.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import remote
+from raylite.actors.rpc import is_not_running, remote
 from raylite.actors.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
@@ -63,9 +63,19 @@ class DatabaseAdmin:
         seconds = self._config.max_query_seconds
         # Preparing changes nothing, so it can be retried.
         await self._ask_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
-        actor = (await self._primary()).actor
-        with changing(self._name):
-            return await remote(Primary, self._call, actor, seconds).restore(self._database_id, bookmark)
+
+        async def restore(primary: Primary) -> Restored:
+            with changing(self._name):
+                try:
+                    return await primary.restore(self._database_id, bookmark)
+                except Unreachable as error:
+                    if is_not_running(
+                        error
+                    ):  # the call was never sent, so it can be retried like a rejected one
+                        raise NotPrimary(self._name, 0) from error
+                    raise
+
+        return await self._ask_primary(restore, seconds)
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
@@ -106,7 +116,7 @@ class DatabaseAdmin:
         request: Callable[[Primary], Awaitable[T]],
         seconds: float = limits.COLD_FLUSH_SECONDS + limits.CALL_SECONDS,
     ) -> T:
-        """Call an idempotent method of the primary, and retry while the primary restarts."""
+        """Call the primary, and retry while it moves or restarts. `request` must be safe to repeat then."""
         until = boottime() + limits.START_SECONDS
         while True:
             actor = (await self._primary()).actor

@@ -10,17 +10,13 @@ import asyncio
 import os
 import tempfile
 from functools import partial
-from itertools import count
 from pathlib import Path
-from typing import Final
 
-from raylite.actors import machine
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
 from raylite.policies.errors import (
     NoReply,
-    NotPrimary,
     OutcomeUnknown,
     Unreachable,
 )
@@ -38,12 +34,18 @@ from raylite.policies.transfer import (
 )
 from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
-from raylite.router.transfer.exporting import RETRY
 from raylite.router.transfer.input_files import prepare
-from raylite.router.transfer.moving import ImportedFile, Step, Watch, Way, closing, in_parallel, on_thread
+from raylite.router.transfer.moving import (
+    ImportedFile,
+    Step,
+    Watch,
+    Way,
+    closing,
+    in_parallel,
+    on_thread,
+    restarting,
+)
 from raylite.router.transfer.sqlite_files import copy_database
-
-_AGAIN: Final = (Unreachable, NotPrimary)
 
 
 class Importer:
@@ -87,30 +89,17 @@ class Importer:
     ) -> Imported:
         """Upload a regular file unchanged, and have the primary apply it."""
         size, digest = await on_thread(partial(self._measure, path), self._stop)
-        way, opened = await self._open(kind, size)
-        async with closing(way, opened.transfer):
-            await self._send(way, opened, path)
-            request = RunImport(
-                opened.transfer,
-                digest,
-                self._stop.left,
-                name.encode(errors="replace").decode(),
-                keeps_results,
-            )
-            return await self._apply(way, request, size)
+        name = name.encode(errors="replace").decode()
 
-    async def _open(self, kind: Kind, size: int) -> tuple[Way, Opened]:
-        """Finds the primary; one that is being replaced is waited for."""
-        began = asyncio.get_running_loop().time()
-        for failures in count():
-            try:
-                way = Way(self._router, await self._router.primary(), self._stop)
-                return way, await way.ask(OpenImport(self._database_id, kind, size), Opened)
-            except _AGAIN:
-                if asyncio.get_running_loop().time() - began > self._router.config.query_seconds:
-                    raise
-                await asyncio.sleep(RETRY.delay(failures, machine.here.random()))
-        raise AssertionError("unreachable: the time ends the loop")
+        async def attempt() -> Imported:
+            way = Way(self._router, await self._router.primary(), self._stop)
+            opened = await way.ask(OpenImport(self._database_id, kind, size), Opened)
+            async with closing(way, opened.transfer):
+                await self._send(way, opened, path)
+                request = RunImport(opened.transfer, digest, self._stop.left, name, keeps_results)
+                return await self._apply(way, request, size)
+
+        return await restarting(self._router, self._database_id, self._stop, attempt)
 
     async def _send(self, way: Way, opened: Opened, path: Path) -> None:
         done = 0

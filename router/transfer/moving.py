@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -14,15 +14,21 @@ import msgspec
 from raylite.actors import machine, threads
 from raylite.actors.machine import token_hex
 from raylite.actors.storage.spool import translated
+from raylite.actors.stream.codec import from_failure
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
-from raylite.policies.errors import Error, NoReply, ParameterError, Unreachable
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, ParameterError, Unreachable
+from raylite.policies.query import Failure, Mode, Query, Statement
 from raylite.policies.transfer import CloseTransfer, TransferReply, TransferRequest
 from raylite.router.query.router import Router
 
 T = TypeVar("T")
 
 _CLOSE_SECONDS: Final = 2.0
+_RESTARTS: Final = 8
+"""Times that a transfer starts again. Each move or failover of its primary uses one."""
+_RETRY: Final = Backoff(0.02, 1.0)
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -112,6 +118,26 @@ class Way:
         self.stop.check()
         given = min(limits.TRANSFER_CALL_SECONDS, self.stop.left) if seconds is None else seconds
         return await self.router.request(self.actor, request, given)
+
+
+async def restarting(router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]) -> T:
+    """Run a transfer. If it is rejected or cut off before it has applied anything, start it again.
+
+    A query waits for the primary in between. A transfer therefore outlasts the same moves, failovers and
+    hibernations as a query, and fails with the same errors.
+    """
+    for failures in range(_RESTARTS):
+        with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
+            return await transfer()
+        await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
+        stop.check()
+        seconds = min(stop.left, router.config.query_seconds)
+        reply = await router.ask(
+            Query(database_id, Mode.RUN, (Statement("SELECT 1", ()),), "", seconds, True)
+        )
+        if isinstance(reply.answer, Failure):
+            raise from_failure(reply.answer)
+    return await transfer()
 
 
 @contextlib.asynccontextmanager

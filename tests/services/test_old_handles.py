@@ -46,3 +46,13 @@ def test_change_of_replication_compares_the_id(old):
     with pytest.raises(raylite.DatabaseNotFound):
         background.run(registry_actor().replicate("shop", "disabled", database_id))
     assert background.run(registry_actor().lookup("shop")).replication == "auto"
+
+
+def test_import_and_export_compare_the_id(old, tmp_path):
+    db, _, _ = old
+    (tmp_path / "in.sql").write_text("INSERT INTO t VALUES (1);")
+    with pytest.raises(raylite.DatabaseNotFound):
+        db.import_file(tmp_path / "in.sql")
+    with pytest.raises(raylite.DatabaseNotFound):
+        db.export(tmp_path / "out.sql")
+    assert raylite.connect("shop").execute("SELECT * FROM t").rows == []

@@ -243,7 +243,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
         database = await created(driver, "a")
         guest = guests(system)["primary:a"]
 
-        async def refuse(seconds):
+        async def refuse(seconds, force):
             del guest.drain
             return False
 

@@ -1,0 +1,300 @@
+"""A planned move fails no request, and applies each one once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sqlite3
+from itertools import count
+
+import pytest
+from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.test_draining import NODE, drained, hibernate, populated
+from tests.simulation.system.test_placement import ask, created
+
+from raylite.actors.primary import imports
+from raylite.actors.primary.file import PrimaryFile
+from raylite.policies import limits
+from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.router.transfer.moving import Way
+
+PRIMARY = "primary:shop"
+
+
+async def script(database, number, folder):
+    await database.exec(f"INSERT INTO t VALUES ({number}); SELECT 1")
+
+
+async def query(database, number, folder):
+    await insert(database, number)
+
+
+async def import_file(database, number, folder):
+    path = folder / f"{number}.sql"
+    path.write_text(f"INSERT INTO t VALUES ({number});")
+    await database.import_file(path)
+
+
+async def load(database, number, folder):
+    path = folder / f"{number}.csv"
+    path.write_text(f"n\n{number}\n")
+    await database.load("t", path)
+
+
+def insert_row(transaction, number):
+    transaction.execute("INSERT INTO t VALUES (?)", [number])
+
+
+async def call(database, number, folder):
+    await database.call(insert_row, number)
+
+
+async def export(database, number, folder):
+    await insert(database, number)
+    await database.export(folder / f"{number}.db")
+    with contextlib.closing(sqlite3.connect(folder / f"{number}.db")) as exported:
+        assert exported.execute("SELECT n FROM t WHERE n = ?", [number]).fetchall() == [(number,)]
+
+
+async def move(system, driver):
+    """Promote or demote the database, and return when the old primary has stopped."""
+    old = system.service(PRIMARY)
+    await ask(driver, "set_placement", "shop", "dedicated" if old.hosting else "shared")
+    await until(lambda: system.service(PRIMARY) not in (None, old))
+
+
+@contextlib.asynccontextmanager
+async def requesting(request, database, folder, clients=3):
+    """Send requests without a pause during the block. None may fail, be lost or be applied twice."""
+    numbers, stop = count(), asyncio.Event()
+
+    async def client():
+        while not stop.is_set():
+            await request(database, next(numbers), folder)
+            await asyncio.sleep(0.02)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(clients):
+            group.create_task(client())
+        yield
+        stop.set()
+    assert await rows(database) == [*range(next(numbers))]
+
+
+def before_fence(system, driver, work):
+    """Start a request just before the primary stops, so that it is in flight then. Return the list of its task."""
+    primary, tasks = system.service(PRIMARY), []
+    fence = primary.fence
+
+    def fenced():
+        if not tasks:
+            tasks.append(driver.start(work()))
+        fence()
+
+    primary.fence = fenced
+    return tasks
+
+
+@pytest.mark.parametrize("request_", [script, query, call, import_file, load, export])
+def test_requests_survive_promotion_and_demotion(request_, tmp_path):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="shared")
+        system.network.delay = (0.005, 0.02)
+        async with requesting(request_, database, tmp_path):
+            for _ in range(2):
+                await asyncio.sleep(0.5)
+                await move(system, driver)
+
+    used(use)
+
+
+@pytest.mark.parametrize("placement", ["shared", "dedicated"])
+@pytest.mark.parametrize("cause", ["placement", "node drain", "hibernation"])
+def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
+    async def use(system, driver):
+        (database,) = await populated(system, driver, shop=placement)
+        tasks = before_fence(system, driver, lambda: script(database, 1, None))
+        if cause == "placement":
+            await move(system, driver)
+        elif cause == "node drain":
+            await ask(driver, "drain", NODE)
+            await drained(driver)
+        else:
+            await hibernate(system, driver, "shop")
+        await tasks[0]
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+def test_backlog_of_scripts_does_not_prevent_a_move():
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        system.service(PRIMARY)._dispatcher.writer._schedule = lambda: None  # its queue never advances
+        scripts = asyncio.gather(*(script(database, number, None) for number in range(5)))
+        await asyncio.sleep(0.1)
+        async with asyncio.timeout(10):
+            await move(system, driver)
+        await scripts
+        assert await rows(database) == [*range(5)]
+
+    used(use)
+
+
+def test_script_in_flight_at_a_crash_is_not_retried():
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        position = (primary := system.service(PRIMARY)).position
+        primary._dispatcher._release = lambda *arguments: None
+        running = asyncio.create_task(script(database, 1, None))
+        await until(lambda: primary.position != position)
+        system.kill(PRIMARY)
+        with pytest.raises(OutcomeUnknown):
+            await running
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+@pytest.mark.parametrize("request_", ["import", "restore"])
+def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="shared")
+        session = database.with_session()
+        await insert(session, 1)
+        primary = system.service(PRIMARY)
+        drains = []
+
+        def drain_during(owner, method):
+            """Make the primary reject requests for a second, from just before it gets this one."""
+            original = getattr(owner, method)
+
+            async def draining(*arguments):
+                if not drains:
+                    drains.append(1)
+                    primary._dispatcher.drained_until = system.loop.now + 1
+                return await original(*arguments)
+
+            setattr(owner, method, draining)
+
+        if request_ == "import":
+            drain_during(imports.Imports, "_run")
+            await import_file(database, 2, tmp_path)
+        else:
+            await insert(database, 2)
+            drain_during(primary, "restore")
+            await database.restore(session.bookmark)
+        assert drains
+        assert await rows(database) == ([1, 2] if request_ == "import" else [1])
+
+    used(use)
+
+
+def test_move_waits_for_the_checksum_of_an_import(tmp_path):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        compare, comparing = imports.Import.compare, asyncio.Event()
+
+        async def slowly(self, digest):
+            comparing.set()
+            await asyncio.sleep(1)
+            await compare(self, digest)
+
+        imports.Import.compare = slowly
+        running = asyncio.create_task(import_file(database, 1, tmp_path))
+        await comparing.wait()
+        await move(system, driver)
+        await running
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+@pytest.mark.parametrize("request_", [import_file])
+def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        ask_way = Way.ask
+
+        async def opened_slowly(way, request, kind):
+            reply, Way.ask = await ask_way(way, request, kind), ask_way
+            await asyncio.sleep(1.5 * database.seconds)
+            await move(system, driver)
+            return reply
+
+        Way.ask = opened_slowly
+        await request_(database, 1, tmp_path)
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+def test_primary_that_is_drained_before_it_opens_admits_nothing():
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        old = system.service(PRIMARY)
+        system.kill(PRIMARY)
+        await until(lambda: system.service(PRIMARY) not in (None, old))
+        assert system.service(PRIMARY)._dispatcher is None
+        assert await driver.around.call(PRIMARY, "drain", 1.0)
+        running = asyncio.create_task(script(database, 1, None))
+        await asyncio.sleep(10)
+        assert system.service(PRIMARY)._dispatcher is not None
+        assert not running.done()
+        await move(system, driver)
+        await running
+
+    used(use)
+
+
+@pytest.mark.parametrize("obstacle", ["cursor", "transaction"])
+def test_scripts_survive_a_node_drain_that_cannot_wait(obstacle):
+    async def use(system, driver):
+        limits.CURSOR_BATCH_BYTES, limits.CURSOR_FREE_BYTES, limits.DRAIN_TRANSACTION_SECONDS = 256, 0, 1.0
+        (database,) = await populated(system, driver, shop="shared")
+        system.network.delay = (0.005, 0.02)
+
+        async def transact():
+            async with database.transaction() as transaction:
+                while True:
+                    await transaction.execute("SELECT 1")
+                    await asyncio.sleep(1)
+
+        async def obstruct():
+            if obstacle == "cursor":
+                numbers = (
+                    "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 99) SELECT n FROM c"
+                )
+                async with await database.prepare(numbers).stream():
+                    await drained(driver)
+                return
+            with pytest.raises(TransactionLost):
+                await transact()
+
+        async with requesting(script, database, None):
+            await asyncio.gather(ask(driver, "drain", NODE), obstruct())
+            await drained(driver)
+
+    used(use)
+
+
+def test_node_drain_waits_for_a_running_import(tmp_path):
+    async def use(system, driver):
+        (database,) = await populated(system, driver, shop="dedicated")
+        load = PrimaryFile.load
+
+        def slowly(*arguments):
+            system.loop.park(4 * limits.DRAIN_TRANSACTION_SECONDS)
+            return load(*arguments)
+
+        PrimaryFile.load = slowly
+        running = asyncio.create_task(import_file(database, 1, tmp_path))
+        await asyncio.sleep(1)
+        await ask(driver, "drain", NODE)
+        with pytest.raises(DrainIncomplete, match="waits for a running script, import or restore"):
+            await drained(driver, seconds=3 * limits.DRAIN_TRANSACTION_SECONDS)
+        await running
+        await drained(driver)
+        assert await rows(database) == [1]
+
+    used(use)
