@@ -2,7 +2,8 @@
 
 import raylite
 
-raylite.local()
+# Django runs each class of tests in one transaction, which can take minutes on a busy machine.
+raylite.local(settings={"transaction_seconds": 3600, "transaction_idle_seconds": 3600})
 
 DATABASES = {
     "default": {"ENGINE": "tests.compat.django_suite.backend", "NAME": "one"},
