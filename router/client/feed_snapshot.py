@@ -82,7 +82,7 @@ class AsyncSnapshot:
 
     async def fill(self) -> None:
         """Internal: fetch batches until a row is ready or the snapshot has ended."""
-        while not self._has_row() and (batch := await anext(self._stream, [])):
+        while not self._has_row() and (batch := await anext(self._stream, None)):
             self._unread += batch
 
     def take(self) -> tuple[str, Row] | None:

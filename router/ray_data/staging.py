@@ -20,6 +20,7 @@ from raylite.actors import machine
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, StatementError, Unavailable
+from raylite.policies.query import OwnSql
 from raylite.policies.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
 from raylite.router.client import loading
 from raylite.router.client.background import background
@@ -55,7 +56,7 @@ class Staging:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
-        self.target = Target(table, _retried(database.prepare(COLUMNS_SQL).bind(table).raw))
+        self.target = Target(table, _retried(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw))
         self.options = options or ReadOptions()
         _sweep(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
@@ -102,7 +103,7 @@ class Staging:
 
 
 def _sweep(database: Database) -> None:
-    for (name,) in _retried(database.prepare(_STAGING_TABLES).raw):
+    for (name,) in _retried(database.prepare(OwnSql(_STAGING_TABLES)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another sweep, may have dropped it just now
             if is_idle.bind(limits.STAGING_IDLE_SECONDS).raw() == [[1]]:

@@ -18,6 +18,7 @@ from raylite.policies import limits
 from raylite.policies.config import RANGES
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.ui import table_sql
+from raylite.router.ray_data.staging import Staging
 
 LOWEST = {name: RANGES[name].minimum for name in ("result_rows", "result_bytes")}
 LONG = "x" * 5000
@@ -82,6 +83,11 @@ def test_load_and_export_of_a_table(db, tmp_path):
     db.export(tmp_path / "wide.csv", tables=["wide"])
     with (tmp_path / "wide.csv").open(newline="") as file:
         assert list(csv.DictReader(file)) == [row, row]
+
+
+def test_staging_of_datasets_beside_each_other(db):
+    stagings = [Staging(db, "wide") for _ in range(3)]
+    assert [one.name for one in stagings[-1].target.columns.values()] == COLUMNS
 
 
 @pytest.mark.parametrize("name", ["dump.sql", "copy.sqlite"])
