@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from random import Random
 
 from tests.simulation.system import function_processes
@@ -26,6 +27,13 @@ SCHEMA = (
 )
 ENDINGS = {"return": 20, "raise": 2, "rollback": 1, "abort": 2, "slow": 1, "hang": 1}
 """How a function ends after its writes, with weights. Only `return` and `slow` keep them."""
+ROLLBACKS = ("abort", "hide abort")
+"""The endings that make SQLite roll back the writes of every call in the group."""
+RIVAL_ENDINGS = {"return": 3, "abort": 1, "hide abort": 1}
+RIVAL_SHARE = 0.5
+"""The share of rounds whose calls use `RIVAL_ENDINGS`."""
+LATE_SHARE = 0.5
+"""The share of calls that reach their process late, as on a busy machine. Responses are late a tenth as often."""
 
 
 def increment(tx, number, ending="return"):
@@ -39,6 +47,9 @@ def increment(tx, number, ending="return"):
         return None
     if ending == "abort":  # SQLite rolls back the whole group
         tx.execute("INSERT OR ROLLBACK INTO counter VALUES (1, 0)")
+    if ending == "hide abort":
+        with contextlib.suppress(ConstraintError):
+            tx.execute("INSERT OR ROLLBACK INTO counter VALUES (1, 0)")
     if ending == "slow":
         machine.here.sleep(1.5 * limits.CALL_SHARE_SECONDS)
     if ending == "hang":
@@ -60,6 +71,8 @@ async def create_counter(driver, name):
 class Callers:
     """Calls functions on a database, alone and in crowds, from a driver of its own. The seed decides whether.
 
+    The calls of a crowd share a transaction, and some roll it back. The functions' processes are sometimes late.
+
     Args:
         system: The system.
         name: The database.
@@ -73,6 +86,7 @@ class Callers:
     def __init__(self, system: System, name: str, *, calm: bool = False, share: float = SHARE) -> None:
         self._system, self._name, self._calm = system, name, calm
         self._chance = Random(f"callers {system.seed}")
+        self._scheduler = Random(f"scheduler {system.seed}")
         self.returned: dict[int, int] = {}
         self.unknown: set[int] = set()
         self._numbers = 0
@@ -80,6 +94,7 @@ class Callers:
 
     async def run(self) -> None:
         if self.is_on:
+            function_processes.lateness = self._lateness
             driver = self._system.driver("caller", self._chance.choice(REGIONS))
             await driver.start(self._run(driver))
 
@@ -93,9 +108,19 @@ class Callers:
         database, chance = await create_counter(driver, self._name), self._chance
         session = database.with_session()
         for _ in range(ROUNDS):
-            crowd = [self._call(database) for _ in range(chance.choice((0, 1, 3, 8)))]
-            await asyncio.gather(self._call(session), *crowd, self._kill_process())
+            endings = RIVAL_ENDINGS if chance.random() < RIVAL_SHARE else ENDINGS
+            crowd = [self._call(database, endings) for _ in range(chance.choice((0, 1, 3, 8)))]
+            await asyncio.gather(self._call(session, endings), *crowd, self._kill_process())
             await asyncio.sleep(8.0 if chance.random() < 0.05 else chance.uniform(0, 1))
+
+    def _lateness(self, is_idle: bool) -> float:
+        """Return a delay. Most delays are close to the time for which a group accepts further calls."""
+        chance = self._scheduler
+        if chance.random() >= (LATE_SHARE if is_idle else LATE_SHARE / 10):
+            return 0.0
+        if not self._calm and chance.random() < 0.03:
+            return limits.CALL_SHARE_SECONDS * chance.uniform(0.8, 1.2)
+        return limits.SLOW_SECONDS * (1 + chance.choice((-1, 1)) * 10 ** chance.uniform(-4, 0))
 
     async def _kill_process(self) -> None:
         if not self._calm and self._chance.random() < 0.1:
@@ -103,9 +128,9 @@ class Callers:
             if function_processes.started:
                 function_processes.started[-1].kill()
 
-    async def _call(self, handle) -> None:
+    async def _call(self, handle, endings) -> None:
         self._numbers += 1
-        number, (ending,) = self._numbers, self._chance.choices([*ENDINGS], [*ENDINGS.values()])
+        number, (ending,) = self._numbers, self._chance.choices([*endings], [*endings.values()])
         if self._calm and ending in ("slow", "hang"):  # they delay the other workloads
             ending = "return"
         seconds = CALM_SECONDS if self._calm else self._chance.choices((30.0, 0.1), (9, 1))[0]
@@ -115,7 +140,7 @@ class Callers:
             if (ending, error.args) != ("raise", (number,)):
                 raise Violation(f"call {number} got the exception of another: {error!r}") from error
         except Error as error:
-            if self._calm and not (ending == "abort" and isinstance(error, ConstraintError)):
+            if self._calm and not (ending in ROLLBACKS and isinstance(error, ConstraintError)):
                 raise Violation(f"call {number} failed: {error}") from error
             if error.may_have_applied and ending in ("return", "slow"):
                 self.unknown.add(number)
@@ -136,6 +161,8 @@ class Callers:
             except Error:
                 await asyncio.sleep(limits.RETRY_SECONDS)
         applied = dict(increments.rows)
+        if lost := sorted(self.returned.keys() - applied.keys()):
+            raise Violation(f"calls were acknowledged, but are not stored: {lost}")
         if [n for _, n in increments.rows] != [*range(1, counter.rows[0][0] + 1)]:
             raise Violation(f"the increments are not 1 to {counter.rows[0][0]}: {increments.rows}")
         if len(applied) != len(increments):

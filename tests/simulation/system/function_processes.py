@@ -18,8 +18,11 @@ runs: Counter[tuple] = Counter()
 """How often a function was started with these arguments."""
 
 
-def lateness() -> float:
-    """Return how long a process stays off the CPU after a message has arrived. Tests replace this function."""
+def lateness(is_idle: bool) -> float:
+    """Return how long a process stays off the CPU after a message has arrived. Tests replace this function.
+
+    `is_idle` tells whether the process was waiting for a call, rather than for the response to a query.
+    """
     return 0.0
 
 
@@ -27,7 +30,7 @@ class SimulatedChild:
     """See `raylite.actors.calls.process.Child`. It is paused and killed with the process that started it."""
 
     def __init__(self, config):
-        self.status = None
+        self.status, self.is_idle = None, True
         self.memory_bytes = 50 << 20
         self._changed = machine.here.condition()
         self._to_child, self._to_parent = bytearray(), bytearray()
@@ -69,7 +72,10 @@ class SimulatedChild:
 
         def run(invoke):
             runs[pickle.loads(invoke.arguments)] += 1
-            return runner.run(invoke)
+            self.is_idle = False
+            finished = runner.run(invoke)
+            self.is_idle = True
+            return finished
 
         runner.serve(run)
 
@@ -88,7 +94,7 @@ class _Inside:
     def receive(self):
         child = self._child
         child._changed.wait_for(lambda: child._to_child and child.is_alive())
-        if seconds := lateness():
+        if seconds := lateness(child.is_idle):
             machine.here.sleep(seconds)
             child._changed.wait_for(child.is_alive)
         return _take(child._to_child)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-from functools import partial
 
 import msgspec
 import pytest
@@ -12,6 +11,7 @@ from tests.simulation.system import function_processes
 from tests.simulation.system.callers import Callers, create_counter, increment
 from tests.simulation.system.function_processes import runs, started
 from tests.simulation.system.helpers import core_of, insert, played, until, used
+from tests.simulation.system.room import play
 from tests.simulation.system.workload import prepared
 
 from raylite.actors import machine
@@ -97,8 +97,8 @@ def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call
     async def use(system, driver):
         database = await warm(driver)
         for number in range(1, 21):
-            delays = iter([limits.SLOW_SECONDS * (0.9 + number / 50)])
-            function_processes.lateness = partial(next, delays, 0.0)
+            delay = limits.SLOW_SECONDS * (0.9 + number / 50)
+            function_processes.lateness = lambda is_idle, delay=delay: delay if is_idle else 0.0
             found = await together(database.call(increment, number), database.call(increment, 0, "abort"))
             assert (found[0], type(found[1])) == (number, ConstraintError)
             assert (await counter(database), runs[(number,)]) == (number, 1)
@@ -390,6 +390,16 @@ def test_random_calls_survive_killed_primaries():
         assert len(callers.returned) > 10
 
     played(scenario)
+
+
+def test_random_calls_that_roll_each_other_back_lose_no_write():
+    async def scenario(system):
+        callers = Callers(system, "shop", calm=True, share=1.0)
+        await callers.run()
+        await callers.check()
+
+    for seed in range(6):
+        assert not (error := play(seed, scenario).error), f"seed {seed}: {error}"
 
 
 def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):

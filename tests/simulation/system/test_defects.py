@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.simulation.system import (
+    test_calls,
     test_cold_storage,
     test_feed,
     test_followers,
@@ -33,8 +34,10 @@ from raylite.actors.core.log_effects import StoreFounded
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.takeover import Takeover
-from raylite.actors.machine import wall_us
+from raylite.actors.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.call_group import CallGroup
+from raylite.actors.primary.call_recording import Recording
 from raylite.actors.primary.checkpointer import Checkpointer
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.file import PrimaryFile
@@ -249,6 +252,22 @@ def _nothing(*_: Any) -> Any:
     return ()
 
 
+def _records_calls_only_at_first(patch: Patch) -> None:
+    run, add, groups = CallGroup.run, Recording.add, list[Any]()
+
+    def add_while_open(self: Recording, *step: Any) -> None:
+        if boottime() < groups[-1]._open_until:
+            add(self, *step)
+
+    patch.setattr(CallGroup, "run", lambda self: groups.append(self) or run(self))
+    patch.setattr(Recording, "add", add_while_open)
+
+
+def _replays_discarded_recordings(patch: Patch) -> None:
+    replay = Recording.replay
+    patch.setattr(Recording, "replay", lambda self, file: self._steps is None or replay(self, file))
+
+
 DEFECTS: list[Defect] = [
     Defect(
         "a follower that is told late who the members are forgets what it holds",
@@ -357,6 +376,16 @@ DEFECTS: list[Defect] = [
         "the change feed has the changes of a statement that was rolled back",
         _records_rolled_back_changes,
         test_feed.test_consumer_rebuilds_the_tables_over_a_failover,
+    ),
+    Defect(
+        "the statements of a late call are missing when its group is replayed",
+        _records_calls_only_at_first,
+        test_calls.test_random_calls_that_roll_each_other_back_lose_no_write,
+    ),
+    Defect(
+        "a call that was too large to record counts as replayed",
+        _replays_discarded_recordings,
+        test_calls.test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call,
     ),
 ]
 
