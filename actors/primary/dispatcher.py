@@ -185,9 +185,8 @@ class Dispatcher:
             return False
         finally:
             self._drains -= 1
-        if (
-            self._cursors.any_open() and not force
-        ):  # clients must not wait for one: it can stay open for hours
+        # A cursor can stay open for hours, so clients must not wait for it.
+        if self._cursors.any_open() and not force:
             return False
         self.drained_until = boottime() + limits.SETTLED_SECONDS
         return True

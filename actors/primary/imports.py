@@ -156,9 +156,8 @@ class Imports:
         left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
         left.add_done_callback(lambda _: held.stop.ask())  # then nobody waits for it, and others do
         try:
-            async with self._opening.admitted_once_open(
-                held.database
-            ):  # so that a drain waits for the checksum
+            # A drain must wait for the checksum too, because the client already counts the import as started.
+            async with self._opening.admitted_once_open(held.database):
                 await held.compare(request.digest)
             bookmark = await self._apply(held.database, held.load, held.stop.left)
         finally:
