@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from operator import attrgetter
 from pathlib import Path
+from typing import Final
 
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
@@ -17,15 +18,18 @@ from raylite.router.cli.wording import counted
 from raylite.router.client.background import background
 from raylite.router.client.matching import blocking, count_matches
 
+_NAMED_DATABASES: Final = 5
+
 
 def run(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool) -> None:
     """Apply or list the pending migrations of all matching databases. Exit with status 1 if a database fails."""
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as temporary:
         found = migrations.files(folder)
-        staged = migrations.stage(found, Path(temporary)) if apply else found
+        staged = migrations.stage(found, Path(temporary)) if apply else migrations.with_checksums(found)
         total = background.run(count_matches(pattern))
         with closing(blocking(roll_out(pattern, staged, parallel, apply=apply))) as results:
             outcomes = sorted(_collect(results, total, apply=apply), key=attrgetter("database"))
+    _warn_of_changes(outcomes)
     if as_json:
         output.show(_document(outcomes, apply=apply), as_json=True)
     else:
@@ -63,6 +67,18 @@ def _collect(results: Iterable[Outcome], total: int, *, apply: bool) -> list[Out
             )
             raise
     return outcomes
+
+
+def _warn_of_changes(outcomes: Sequence[Outcome]) -> None:
+    """Print one warning for each changed file, however many databases it concerns."""
+    databases_of: dict[str, list[str]] = {}
+    for outcome in outcomes:
+        for name in outcome.changed:
+            databases_of.setdefault(name, []).append(outcome.database)
+    for name, databases in databases_of.items():
+        named, more = databases[:_NAMED_DATABASES], databases[_NAMED_DATABASES:]
+        text = ", ".join(named) + (f" and {len(more):,} more" if more else "")
+        output.note(migrations.change_warning(name, text))
 
 
 def _describe(outcome: Outcome) -> str:

@@ -27,6 +27,7 @@ class Outcome:
         applied: The migrations that this rollout applied.
         pending: The migrations that the database is still known to lack. After an error, the first one has failed.
         warnings: One message for each skipped file.
+        changed: The applied migrations whose files have changed since.
         error: The error that stopped the work on this database.
         deleted: Whether the database was deleted during the rollout, which is not a failure.
     """
@@ -35,6 +36,7 @@ class Outcome:
     applied: list[str] = field(default_factory=list)
     pending: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    changed: list[str] = field(default_factory=list)
     error: Error | None = None
     deleted: bool = False
 
@@ -51,6 +53,7 @@ async def _migrate(entry: DatabaseEntry, staged: Sequence[Migration], *, apply: 
     try:
         database = await api.open_entry(entry)
         missing, outcome.warnings = await with_retries(partial(migrations.pending_among, database, staged))
+        outcome.changed = await with_retries(partial(migrations.changed_among, database, staged))
         outcome.pending = [one.name for one in missing]
         for migration in missing if apply else ():
             if await with_retries(partial(migrations.apply_staged, database, migration)):

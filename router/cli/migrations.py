@@ -2,11 +2,15 @@
 
 A migration and the row that notes it are one transaction, so it is applied whole and noted, or neither. Whoever
 applies the same one at the same time fails at that row, and changes nothing.
+
+The same transaction stores the file's checksum in a second table, so that wrangler's table keeps its columns. Both are
+ordinary tables, which forks, restores and exports carry together.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import re
 import tempfile
@@ -36,6 +40,7 @@ from raylite.router.transfer.input_files import read_utf8
 from raylite.router.transfer.moving import Watch
 
 TABLE: Final = "d1_migrations"
+CHECKSUMS: Final = "d1_migrations_checksums"
 SUFFIX: Final = ".sql"
 _NESTED: Final = "migration.sql"
 """The file in each migration's own folder, as Prisma and Drizzle write them."""
@@ -50,7 +55,15 @@ _CREATE_TABLE: Final = (
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
-_RECORD_STATEMENTS: Final = 2
+_CREATE_CHECKSUMS: Final = (
+    f'CREATE TABLE IF NOT EXISTS "{CHECKSUMS}"'
+    "(name TEXT PRIMARY KEY, migration_id INTEGER NOT NULL, sha256 TEXT NOT NULL) WITHOUT ROWID;"
+)
+_READ_CHECKSUMS: Final = OwnSql(
+    f'SELECT c.name, c.sha256 FROM "{CHECKSUMS}" c JOIN "{TABLE}" m ON m.rowid = c.migration_id AND m.name = c.name'
+)
+"""The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again."""
+_RECORD_STATEMENTS: Final = 4
 """The number of statements that `_write` puts before a migration."""
 _BATCH_BYTES: Final = 64 << 10
 """The largest migration that is kept in memory and sent as a batch."""
@@ -61,12 +74,17 @@ _BATCH_SECONDS: Final = 5.0
 class Migration(NamedTuple):
     """A SQL file. The database records its name, which is its path relative to the migrations folder.
 
-    `batch` has the statements of a staged migration that needs no import.
+    Attributes:
+        batch: The statements of a staged migration that needs no import.
+        checksum: The checksum of the text, or "" if the file was not read.
+        is_blank: Whether a staged migration has no statements.
     """
 
     name: str
     path: Path
     batch: tuple[str, ...] = ()
+    checksum: str = ""
+    is_blank: bool = False
 
 
 def create(folder: Path, message: str, now: datetime) -> Path:
@@ -105,11 +123,13 @@ def files(folder: Path) -> list[Migration]:
 
 
 async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
-    """Return the migrations that the database lacks, in order. Name skipped SQL files on standard error.
+    """Return the migrations that the database lacks, in order. Name skipped and changed files on standard error.
 
     Raises `ParameterError` if the database does not show which migrations it has.
     """
-    missing, warnings = await pending_among(database, files(folder))
+    found = await asyncio.to_thread(with_checksums, files(folder))
+    missing, warnings = await pending_among(database, found)
+    warnings += [change_warning(name, "this database") for name in await changed_among(database, found)]
     for warning in warnings:
         click.echo(warning, err=True)
     return missing
@@ -141,15 +161,42 @@ async def pending_among(
     return missing, warnings
 
 
+def with_checksums(found: Sequence[Migration]) -> list[Migration]:
+    """Add the checksum of each file that can be read. Any other file is reported when it is applied."""
+    return [one._replace(checksum=_read_checksum(one.path)) for one in found]
+
+
+async def changed_among(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
+    """Return the names of the migrations in `found` whose files differ from what the database has applied.
+
+    A migration that wrangler or an earlier release applied has no checksum, and counts as unchanged.
+    """
+    try:
+        stored = {str(name): checksum for name, checksum in await database.prepare(_READ_CHECKSUMS).raw()}
+    except StatementError as error:
+        if not any(f"no such table: {one}" in error.message for one in (TABLE, CHECKSUMS)):
+            raise
+        return []
+    return [one.name for one in found if one.checksum and stored.get(one.name, one.checksum) != one.checksum]
+
+
+def change_warning(name: str, databases: str) -> str:
+    """Return the warning for a changed file. `databases` names those that have applied other SQL."""
+    return (
+        f"Warning: {name!r} has changed since it was applied to {databases}, and will not run there again. "
+        "Restore the file, and put the change in a new migration."
+    )
+
+
 async def apply(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
     """Applies a migration in one transaction; False if somebody else did at the same time.
 
     Raises what an import raises: nothing of it was applied then. `OutcomeUnknown` if nobody can say.
+    Raises `ParameterError` if the file has no statements.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
-        text = Path(folder, migration.path.name)
-        await asyncio.to_thread(_write, migration, text)
-        return await apply_staged(database, Migration(migration.name, text), progress)
+        staged = await asyncio.to_thread(_write, migration, Path(folder, migration.path.name))
+        return await apply_staged(database, staged, progress)
 
 
 def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
@@ -162,8 +209,7 @@ def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
     for index, migration in enumerate(found):
         copy = folder / f"{index}{SUFFIX}"
         try:
-            _write(migration, copy)
-            staged.append(Migration(migration.name, copy, _as_batch(copy, migration.name)))
+            staged.append(_write(migration, copy)._replace(batch=_as_batch(copy, migration.name)))
         except Invalid as error:
             raise ParameterError(f"the migration {migration.path} is invalid: {error.summary}") from error
     return staged
@@ -187,6 +233,13 @@ async def apply_staged(database: AsyncDatabase, migration: Migration, progress: 
     A batch takes one round trip, and an import takes four. If the batch fails, the import follows, because it has a
     longer timeout and reports the line of an error. The table's unique index keeps both from taking effect.
     """
+    if (
+        migration.is_blank
+    ):  # not checked by `stage`, because a blank file that is already applied does no harm
+        raise ParameterError(
+            f"the migration {migration.name!r} has no SQL statements",
+            "Save its SQL, or delete the file. To record a migration that does nothing, write `SELECT 1;` in it.",
+        )
     is_in_doubt = False
     if migration.batch:
         try:
@@ -288,16 +341,36 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
     return None
 
 
-def _write(migration: Migration, target: Path) -> None:
+def _write(migration: Migration, target: Path) -> Migration:
     """Write a migration, preceded on its first line by the SQL that records it, so that lines keep their numbers.
 
     At the end of the file, that SQL could become part of a comment that the migration does not close.
+
+    Returns:
+        The staged migration.
     """
     text = read_utf8(migration.path, limits.TRANSFER_BYTES)
-    name = migration.name.replace("'", "''")
-    note = f"{' '.join(_CREATE_TABLE.split())} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); "
+    name, checksum = migration.name.replace("'", "''"), _checksum(text)
+    record = (
+        f"{_CREATE_TABLE} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); {_CREATE_CHECKSUMS} "
+        f"INSERT OR REPLACE INTO \"{CHECKSUMS}\" VALUES ('{name}', last_insert_rowid(), '{checksum}'); "
+    )
     with translated(target):
-        target.write_bytes(note.encode() + text)
+        target.write_bytes(record.encode() + text)
+    is_blank = is_empty(text.decode(errors="replace"))
+    return Migration(migration.name, target, checksum=checksum, is_blank=is_blank)
+
+
+def _checksum(text: bytes) -> str:
+    """Return a checksum that ignores what git and editors change: line endings and white space at both ends."""
+    return hashlib.sha256(text.replace(b"\r\n", b"\n").strip()).hexdigest()
+
+
+def _read_checksum(path: Path) -> str:
+    try:
+        return _checksum(read_utf8(path, limits.TRANSFER_BYTES))
+    except Invalid:
+        return ""
 
 
 def _next_number(folder: Path) -> int:

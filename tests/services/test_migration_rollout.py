@@ -234,3 +234,70 @@ def test_concurrency_is_bounded():
     results = matching.blocking(matching.map_databases(entries(), work, 3))
     for consumed, _ in enumerate(results):
         assert len(started) == min(10, consumed + 3)
+
+
+@pytest.mark.parametrize("text", ["", "-- Migration number: 3\n", "\ufeff/* soon */ ;\r\n"])
+def test_file_without_statements_is_not_recorded(folder, text):
+    (folder / "3_c.sql").write_text(text)
+    assert "'3_c.sql' has no SQL statements" in refusal("migrations", "apply", "tenant-a")
+    failed = apply(status=1)["failed"]
+    assert [one["migration"] for one in failed.values()] == ["3_c.sql"] * 3
+    (folder / "3_c.sql").write_text("INSERT INTO log VALUES (3)")
+    (folder / "4_nothing.sql").write_text("SELECT 1;")
+    assert apply()["applied"] == {name: ["3_c.sql", "4_nothing.sql"] for name in TENANTS}
+    assert logs() == [[1, 2, 3]] * 3
+
+
+def warnings_of(*arguments):
+    return [line for line in cli("migrations", *arguments).stderr.splitlines() if "has changed" in line]
+
+
+@pytest.mark.parametrize("command", ["list", "apply"])
+@pytest.mark.parametrize("first", ["tenant-a", "tenant-[a]"])
+def test_changed_file_gets_a_warning(folder, command, first):
+    (folder / "3_batch.sql").write_text("ALTER TABLE log\nADD a;\n")
+    cli("migrations", "apply", first)
+    (folder / "3_batch.sql").write_bytes(b"\xef\xbb\xbfALTER TABLE log\r\nADD a;")
+    assert warnings_of(command, "tenant-a") == []
+    (folder / "2_b.sql").write_text("INSERT INTO log VALUES (22)")
+    (folder / "3_batch.sql").write_text("ALTER TABLE log ADD b")
+    apply()
+    for target, named in (("tenant-a", "this database"), ("tenant-*", "tenant-a")):
+        assert [one.split(", and")[0] for one in warnings_of(command, target)] == [
+            f"Warning: '{name}' has changed since it was applied to {named}"
+            for name in ("2_b.sql", "3_batch.sql")
+        ]
+    assert logs() == [[1, 2], [1, 22], [1, 22]]
+
+
+def test_migrations_that_wrangler_recorded_have_no_checksum_and_may_be_blank(folder):
+    cli("migrations", "apply", "tenant-a")
+    database = raylite.connect("tenant-a")
+    assert database.execute("SELECT * FROM d1_migrations").columns == ("id", "name", "applied_at")
+    (folder / "2_b.sql").write_text("-- nothing")
+    database.exec(
+        "DELETE FROM d1_migrations WHERE id = 2; INSERT INTO d1_migrations (name) VALUES ('2_b.sql')"
+    )
+    for number, setup in enumerate(("SELECT 1", "DROP TABLE d1_migrations_checksums"), 3):
+        database.exec(setup)
+        (folder / f"{number}_c.sql").write_text(f"INSERT INTO log VALUES ({number})")
+        assert warnings_of("apply", "tenant-[a]") == warnings_of("list", "tenant-a") == []
+    assert database.execute("SELECT n FROM log").rows == [(1,), (2,), (3,), (4,)]
+
+
+def test_forks_exports_and_restores_carry_the_checksums(folder, tmp_path):
+    source = raylite.connect("tenant-a")
+    session = source.with_session("first-primary")
+    session.execute("SELECT 1")
+    before = session.bookmark
+    cli("migrations", "apply", "tenant-a")
+    source.fork("copy-fork")
+    for suffix in ("sql", "sqlite"):
+        source.export(tmp_path / f"a.{suffix}")
+        raylite.connect(f"copy-{suffix}", create=True).import_file(tmp_path / f"a.{suffix}")
+    assert warnings_of("list", "copy-*") == []
+    (folder / "2_b.sql").write_text("INSERT INTO log VALUES (22)")
+    (warning,) = warnings_of("list", "copy-*")
+    assert "to copy-fork, copy-sql, copy-sqlite," in warning
+    source.restore(before)
+    assert warnings_of("apply", "tenant-a") == warnings_of("list", "tenant-a") == []

@@ -110,7 +110,8 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     """Apply the pending migrations in order.
 
     Each migration runs in its own transaction. If a migration fails, it is rolled back and the database gets no
-    further migrations. Earlier migrations stay applied.
+    further migrations. Earlier migrations stay applied. A file without statements is an error, and a file that has
+    changed since it was applied gets a warning.
 
     With a pattern, the command migrates all matching databases in parallel, and continues if one of them fails. It
     then lists the failures, and the exit status is 1. To resume after a failure or an interruption, run the command
