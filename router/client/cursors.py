@@ -14,6 +14,7 @@ from raylite.policies.cursor import CursorBatch
 from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
 from raylite.policies.query import Answer, Rows, Statement, Value
 from raylite.router.client.background import background
+from raylite.router.client.json_encoding import NotJson
 from raylite.router.client.results import Asked, Meta, results_of
 from raylite.router.query.cursor import BatchFetcher
 from raylite.router.query.router import Router
@@ -112,7 +113,7 @@ class LaterBatches:
             self._loop.call_soon_threadsafe(callback)
 
 
-class _Stream:
+class _Stream(NotJson):
     """The state that the blocking and the asyncio stream share."""
 
     def __init__(self, router: Router, asked: Asked, seconds: float, loop: asyncio.AbstractEventLoop) -> None:

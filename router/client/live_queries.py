@@ -23,6 +23,7 @@ from raylite.policies.session import PRIMARY_ONLY
 from raylite.policies.watch import digest_of
 from raylite.router.client.askers import Asker, PrimaryAsker
 from raylite.router.client.background import background
+from raylite.router.client.json_encoding import NotJson, encodes_as_object
 from raylite.router.client.parameters import seconds_of
 from raylite.router.client.results import Asked, Result, results_of
 from raylite.router.client.session_order import SessionAsker
@@ -31,6 +32,7 @@ from raylite.router.query.watch import poll
 _SESSION_FUNCTION: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
 
 
+@encodes_as_object
 class LiveResult(Result, frozen=True, dict=True):
     """A `Result` that a live query returned.
 
@@ -119,7 +121,7 @@ class ResultPoller:
         return answer.bookmark
 
 
-class _LiveQuery:
+class _LiveQuery(NotJson):
     """The state that the blocking and the asyncio iterator share."""
 
     def __init__(

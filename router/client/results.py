@@ -12,6 +12,7 @@ from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import PartlyApplied, StatementError
 from raylite.policies.query import Answer, Rows, Value
 from raylite.router.client import frames, previews
+from raylite.router.client.json_encoding import encodes_as_object
 from raylite.router.client.records import Record, record_class
 from raylite.router.query.ports import Reply
 
@@ -23,6 +24,7 @@ Row = dict[str, Value]
 _Table = tuple[tuple[str, ...], list[tuple[Value, ...]]]
 
 
+@encodes_as_object
 class Timings(msgspec.Struct, frozen=True):
     """The durations of a query, in milliseconds.
 
@@ -36,6 +38,7 @@ class Timings(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
+@encodes_as_object
 class Meta(msgspec.Struct, frozen=True):
     """Metadata about a statement's execution: where the statement ran, how long it took and what it changed.
 
@@ -69,11 +72,13 @@ class Meta(msgspec.Struct, frozen=True):
     total_attempts: int
 
 
+@encodes_as_object
 class Result(msgspec.Struct, frozen=True, dict=True):
     """The rows and metadata that one statement returned.
 
     Iteration and indexing give each row as a `Record`, and `len` gives the number of rows. A result is always true,
-    even if it has no rows. In a notebook, a result shows its first rows as a table.
+    even if it has no rows. In a notebook, a result shows its first rows as a table. FastAPI, Ray Serve, Flask
+    and pydantic encode a result as a JSON object with its three attributes, as D1 does.
 
     Example:
         ```python

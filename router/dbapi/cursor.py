@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 from raylite.policies.query import Rows
 from raylite.policies.sql_tokens import first_word, main_keyword
 from raylite.router.client.cursors import Batch, LaterBatches
+from raylite.router.client.json_encoding import NotJson
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters
 from raylite.router.dbapi.row import row_factory
@@ -19,7 +20,7 @@ Column = tuple[str, None, None, None, None, None, None]
 _COUNTED: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
 
 
-class Cursor:
+class Cursor(NotJson):
     """A DB-API cursor, which runs statements and holds the result of the latest statement.
 
     A small result arrives when the statement runs. A large result arrives in batches while its rows are fetched, so it

@@ -11,12 +11,13 @@ from raylite.router.client.feed import FeedInfo, alter_feed, feed_info, retentio
 from raylite.router.client.feed_reader import Fields
 from raylite.router.client.feed_snapshot import AsyncSnapshot, take_snapshot
 from raylite.router.client.feed_streams import Changes
+from raylite.router.client.json_encoding import NotJson
 from raylite.router.client.results import Row
 from raylite.router.client.sync.base import run_read_only
 from raylite.router.client.sync.queries import Queries
 
 
-class Snapshot:
+class Snapshot(NotJson):
     """The rows of some tables at one point of the change feed, created by `Database.snapshot`.
 
     Iteration yields pairs of a table's name and a row as a dict, one table after the other. The rows arrive in

@@ -1,0 +1,41 @@
+"""Tells the JSON encoders of web frameworks what to do with raylite's objects.
+
+FastAPI, and so Ray Serve, encodes an unknown object as `dict(obj)`, or else as `vars(obj)`. For an iterable of rows,
+both are wrong without an error. FastAPI, Flask and pydantic all recognize a dataclass first, and share no other hook.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Final, NoReturn, TypeVar
+
+T = TypeVar("T")
+
+_as_dataclass: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
+
+
+def encodes_as_object(cls: type[T]) -> type[T]:
+    """Make a `msgspec.Struct` encode as an object of its fields. Its methods stay unchanged."""
+    return _as_dataclass(cls)
+
+
+class _Refusal:
+    """A dataclass field that raises when an encoder reads it."""
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise _NotEncodable(
+            f"{owner.__name__} is an iterator, which cannot be encoded as JSON. "
+            "Collect its items in a list, and return the list."
+        )
+
+
+class _NotEncodable(TypeError, AttributeError):
+    """It is also an `AttributeError`, so that `inspect.getmembers` and debuggers skip the field."""
+
+
+@_as_dataclass
+class NotJson:
+    """The base class of iterators. Encoding one raises `TypeError`, and consumes none of its items."""
+
+    __slots__ = ()
+    _as_json: object = _Refusal()
