@@ -166,8 +166,12 @@ class Encoder:
         if converter is None or column.kinds in _FITTING.get(converter.wanted, Kinds.NONE):
             return column
         decimal = column.decimal or self._options.decimal
-        converted = Values.of(converter.convert(column.values, self.rows + 1, decimal))
-        return Values(converted.kinds, converted.values, absent=column.absent)
+        values = converter.convert(column.values, self.rows + 1, decimal)
+        return (
+            column
+            if values is column.values
+            else Values(Values.of(values).kinds, values, absent=column.absent)
+        )
 
     def _split(self, columns: tuple[str, ...], values: list[Value], absent: list[int]) -> Iterator[bytes]:
         rows = len(values) // len(columns)

@@ -11,6 +11,7 @@ import re
 import struct
 from collections.abc import Callable, Sequence
 from decimal import Decimal
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
@@ -24,6 +25,10 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
     **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
 }
+_SPELLINGS: Final[dict[Value, int | None]] = {None: None, 0: 0, 1: 1} | {
+    spell(word): truth for word, truth in _BOOLEANS.items() for spell in (str.lower, str.title, str.upper)
+}
+"""The usual values of a BOOLEAN column, which need only a lookup."""
 _MISSING: Final = re.compile(notation.MISSING)
 _NUMBERS: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
@@ -59,12 +64,17 @@ class ColumnConverter:
         self.notes: dict[str, str] = {}
         self._vector_bytes = 0
 
-    def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> list[Value]:
+    def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> Sequence[Value]:
         """Return the values to store. Raise `ParameterError` for the first one that does not fit.
 
         Without a `decimal` separator, a number in a text must be written as in SQL.
         """
         self._decimal = decimal
+        if self.wanted is Wanted.OTHER:  # SQLite does this conversion
+            self._note_numbers_in_text(values)
+            return values
+        if self.wanted is Wanted.BOOLEAN and _SPELLINGS.keys() >= set(values):
+            return [_SPELLINGS[one] for one in values]
         convert, converted = _CONVERSIONS[self.wanted], list[Value]()
         for value in values:
             try:
@@ -144,10 +154,10 @@ class ColumnConverter:
             )
         return blob
 
-    def _other(self, value: float | str | bytes) -> Value:
-        if isinstance(value, str) and _SQLITE_NUMBER.fullmatch(value) and not _is_plain_number(value):
-            self._note("has a type for which SQLite stores text such as {} as a number.", value)
-        return value
+    def _note_numbers_in_text(self, values: Sequence[Value]) -> None:
+        texts = dict.fromkeys([one for one in values if type(one) is str])
+        if changed := next(filterfalse(_is_plain_number, filter(_SQLITE_NUMBER.fullmatch, texts)), ""):
+            self._note("has a type for which SQLite stores text such as {} as a number.", changed)
 
     def _number(self, value: float | str | bytes) -> int | float | Decimal | None:
         """Return the exact number that a value stands for, or None for the marker of a missing number."""
@@ -199,7 +209,6 @@ _CONVERSIONS: Final[dict[Wanted, Callable[[ColumnConverter, float | str | bytes]
     Wanted.TEXT: ColumnConverter._text,
     Wanted.BLOB: ColumnConverter._blob,
     Wanted.VECTOR: ColumnConverter._vector,
-    Wanted.OTHER: ColumnConverter._other,
 }
 
 

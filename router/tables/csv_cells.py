@@ -83,7 +83,7 @@ class CellReader:
         self._lines, self._layout = lines, layout
         self._lines_before = layout.title_lines
         self._quotes_everything = False
-        self._watches_quotes = layout.quotes is None
+        self._reads_quotes, self._watches_quotes = layout.quotes is not False, layout.quotes is None
         self.empty_rows = self.first_joined_line = self._rows = 0
         self.quoted_columns: set[int] = set()
         delimiter = re.escape(layout.delimiter)
@@ -126,7 +126,7 @@ class CellReader:
 
         Arrow accepts a quote that is never closed, and reports no line numbers.
         """
-        if self._has_quotes(block) or block[0] == "\ufeff" or self._layout.padded:
+        if (self._reads_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
             return None
         if "\r" in block:
             block = block.replace("\r\n", "\n").replace("\r", "\n")
@@ -178,9 +178,12 @@ class CellReader:
                     _QUOTING if is_closed else f"Check that the file is complete. {_QUOTING}",
                 ) from None
             end = reader.line_num
-            text = lines[start] if end == start + 1 else "".join(lines[start:end])
-            self._lines_before += 1 if end == start + 1 else _count_lines(text)
-            if end > start + 1:
+            if end == start + 1:
+                text = lines[start]
+                self._lines_before += 1
+            else:
+                text = "".join(lines[start:end])
+                self._lines_before += _count_lines(text)
                 self.first_joined_line = self.first_joined_line or line
             yield cells, text, line
             start = end
@@ -194,13 +197,10 @@ class CellReader:
             "Store large values outside the database. If the row has no such value, look for a missing closing quote.",
         )
 
-    def _has_quotes(self, text: str) -> bool:
-        return self._layout.quotes is not False and '"' in text
-
     def _row(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
         """Return the values of a row, or None for an empty row."""
         width = self._layout.width
-        has_quotes = self._has_quotes(text)
+        has_quotes = self._reads_quotes and '"' in text
         has_empty_text = has_quotes and '""' in text and "" in cells and not self._quotes_everything
         if (
             not has_empty_text
@@ -231,7 +231,7 @@ class CellReader:
         for cell in cells:
             while self._layout.padded and text.startswith(" ", at):
                 at += 1
-            found.append(self._layout.quotes is not False and text.startswith('"', at))
+            found.append(self._reads_quotes and text.startswith('"', at))
             at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1
         return found
 

@@ -30,6 +30,9 @@ _TOKEN_CHARACTERS: Final = 16
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
 _SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 _BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
+_LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
+"""Finds, among numbers that each follow a space, those with more digits than a float may keep."""
+_LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
 _INTEGER_CHARACTERS: Final = 20
 
 
@@ -240,13 +243,18 @@ class _Column:
         """Replace the numbers that are still as written. A TEXT column keeps their digits."""
         if self._wanted is Wanted.TEXT:
             return [_written(one) if type(one) is msgspec.Raw else one for one in found]
-        if self._wanted in (Wanted.INTEGER, Wanted.NUMERIC):
-            found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
-        if not self._is_rounded:
-            long = (_written(one) for one in found if type(one) is msgspec.Raw and len(one) > REAL_DIGITS + 1)
-            if rounded := next(filter(is_rounded, long), ""):
+        numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
+        if _LONG_NUMBER.search(joined := b" ".join([b"", *numbers])) or _LARGE_EXPONENT.search(
+            joined.lower()
+        ):
+            if self._wanted in (Wanted.INTEGER, Wanted.NUMERIC):
+                found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
+            written = (_written(one) for one in found if type(one) is msgspec.Raw)
+            if not self._is_rounded and (rounded := next(filter(is_rounded, written), "")):
                 self._is_rounded = True
                 self._notes.append(rounding_note(self.name, rounded))
+        elif len(numbers) == len(found):
+            return list(map(float, found))
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
 
     def _with_blobs(self, found: list[Any], first_row: int, wanted: Wanted) -> list[Any]:

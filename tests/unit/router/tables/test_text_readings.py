@@ -113,6 +113,8 @@ READINGS = {
     ),
     "rounded digits": ('[{"a":12345678901234567.89}]', {}, [(12345678901234568.0,)], "'a' .* rounded"),
     "long whole number": ('[{"a":9007199254740993.0}]', {"types": {"a": "INTEGER"}}, [(2**53 + 1,)], "^$"),
+    "long fraction": ('[{"a":1.000000000000000001}]', {}, [(1.0,)], "'a' .* rounded"),
+    "beyond a float": ('[{"a":1E400}]', {}, [(float("inf"),)], "'a' .* rounded"),
     "nested digits": ('[{"a":[1.10,1e400]}]', {}, [("[1.10,1e400]",)], "^$"),
     "only array": ({"total": 2, "hits": RESULT["results"], "errors": []}, {}, [(1,), (2,)], "key 'hits'"),
     "nested array": ({"ok": 1, "data": {"users": RESULT["results"]}}, {}, [(1,), (2,)], "key 'data.users'"),
