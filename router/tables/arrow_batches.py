@@ -228,8 +228,8 @@ def _positions_by_type(values: list[Any]) -> list[list[int]]:
 
 def _from_dictionary(column: Any) -> Any:
     """Decode a dictionary. Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists."""
-    kind = VIEW_TYPES.get(column.type.value_type, column.type.value_type)
-    chunks = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
+    kind: Any = VIEW_TYPES.get(column.type.value_type, column.type.value_type)
+    chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
 
 

@@ -1,4 +1,4 @@
-"""Check that the first row of a CSV file holds column names. Otherwise a load would lose that row."""
+"""Name the columns of a CSV file or a sheet. A first row that holds data is refused, because a load would lose it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from itertools import pairwise
 from typing import Final
 
 from raylite.policies.errors import ParameterError
+from raylite.policies.table_load import fold
 from raylite.router.tables.csv_layout import Layout, is_number
 from raylite.router.tables.options import shown
+from raylite.router.tables.target import Target
 
 _FRACTION: Final = re.compile(r"-?\d+[.,]\d+")
 _YEAR: Final = re.compile(r"(?:1[89]|2[01])\d\d")
@@ -22,6 +24,7 @@ _KINDS: Final = re.compile(
 _CELL_CHARACTERS: Final = 200
 _RULE: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
 _ASSIGNMENT: Final = re.compile(r" *[^,;\t|=]+ = ")
+_TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE)
 _NO_HEADER: Final = "If the file has no header, pass `header=False` or `--no-header`."
 
 
@@ -45,6 +48,43 @@ def check(layout: Layout, file: str) -> list[str]:
         return [
             f"Line {line} was read as the header, although {shown(doubtful[0])} looks like a value. {_NO_HEADER}"
         ]
+    return []
+
+
+def column_names(header: Sequence[str], target: Target, notes: list[str]) -> list[str]:
+    """Return a distinct name for each column. `notes` receives the names that were made up."""
+    given = [one.strip().lstrip("\ufeff") for one in header]
+    reserved, taken = set(map(fold, given)), set[bytes]()
+    names = []
+    for position, (raw, trimmed) in enumerate(zip(header, given, strict=True), 1):
+        name = raw if target.column(raw) else trimmed or f"column_{position}"
+        while fold(name) in taken or (name not in (raw, trimmed) and fold(name) in reserved):
+            name = f"{name}_{position}"
+        if name not in (raw, trimmed):
+            reason = f"repeats the name {shown(trimmed)}" if trimmed else "has no name"
+            notes.append(f"Column {position} {reason}, so it was named {shown(name)}.")
+        taken.add(fold(name))
+        names.append(name)
+    return names
+
+
+def positional_names(width: int, target: Target, file: str) -> list[str]:
+    """Return the names for a file without a header."""
+    if not target.columns:
+        return [f"column_{position}" for position in range(1, width + 1)]
+    names = [one.name for one in target.columns.values() if not one.is_generated]
+    if len(names) != width:
+        raise ParameterError(
+            f"{file} has {width} columns, but table {shown(target.table)} has {len(names)}",
+            "Add a header to the file, so that columns are matched by name.",
+        )
+    return names
+
+
+def total_notes(last_row: Sequence[str]) -> list[str]:
+    """Return a note if the last row is labelled as a total."""
+    if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
+        return [f"The last row has {shown(total)}, so it may be a total. It was loaded like any row."]
     return []
 
 

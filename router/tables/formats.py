@@ -18,7 +18,10 @@ class Format(enum.StrEnum):
     JSON = "json"
     JSONL = "jsonl"
     PARQUET = "parquet"
+    XLSX = "xlsx"
 
+
+EXPORT_FORMATS: Final = [one for one in Format if one is not Format.XLSX]
 
 _SUFFIXES: Final = {
     ".csv": Format.CSV, ".tsv": Format.TSV, ".tab": Format.TSV, ".json": Format.JSON, ".jsonl": Format.JSONL,
@@ -41,6 +44,10 @@ def export_format(
 ) -> Format | None:
     """Return the table format of an export, or None for any other export. Refuse options that do not apply."""
     suffix = _suffix(path)
+    if (requested or suffix.removeprefix(".")) == Format.XLSX:
+        raise ParameterError(
+            f"cannot export to {path}: raylite does not write .xlsx files", "Export the table to a .csv file."
+        )
     if requested is None:
         found = _SUFFIXES.get(suffix)
     else:

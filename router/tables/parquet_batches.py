@@ -140,7 +140,7 @@ class ParquetFile:
 
 
 def _read(reader: Any, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
-    return iter(reader.iter_batches(rows, row_groups=[group], columns=columns, use_threads=False))
+    yield from (reader.iter_batches(rows, row_groups=[group], columns=columns, use_threads=False))
 
 
 def _sampled_width(reader: Any, group: int, chunk: Any) -> int:

@@ -13,7 +13,7 @@ from raylite.policies.errors import ParameterError
 from raylite.router.tables.arrow_batches import ArrowSource
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.csv_batches import CsvSource
-from raylite.router.tables.formats import Format, load_format
+from raylite.router.tables.formats import Format, load_format, require_extra
 from raylite.router.tables.json_batches import json_batches
 from raylite.router.tables.options import ReadOptions
 from raylite.router.tables.target import Target
@@ -21,12 +21,12 @@ from raylite.router.tables.text_files import TextFile
 from raylite.router.transfer.moving import Step
 
 _PARQUET: Final = b"PAR1"
-_SAVE_AS_CSV: Final = "Save the sheet as CSV, or pass `pandas.read_excel(path)` to `load`."
+_ZIP: Final = b"PK\x03\x04"
+_SAVE_AS_XLSX: Final = "Save it as .xlsx without a password, or as CSV."
 _UNPACK: Final = "Unpack it first. raylite reads plain and gzip files."
 _IMPORT: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
 _OTHER_FILES: Final = (
-    ((b"PK\x03\x04",), "a ZIP archive or a spreadsheet", f"{_SAVE_AS_CSV} Unpack an archive first."),
-    ((b"\xd0\xcf\x11\xe0",), "an Excel workbook", _SAVE_AS_CSV),
+    ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX),
     ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK),
     ((b"SQLite format 3\0",), "a SQLite database", _IMPORT),
     ((b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"), "SQL", _IMPORT),
@@ -38,6 +38,14 @@ _OTHER_FILES: Final = (
     ),
     ((b"```",), "a Markdown code block", "Remove the lines with backticks."),
 )
+_OPTION_FORMATS: Final = {
+    "delimiter": (Format.CSV, Format.TSV),
+    "quotes": (Format.CSV, Format.TSV),
+    "header": (Format.CSV, Format.TSV, Format.XLSX),
+    "skip_lines": (Format.CSV, Format.TSV, Format.XLSX),
+    "key": (Format.JSON, Format.JSONL),
+    "sheet": (Format.XLSX,),
+}
 
 
 class Reading:
@@ -60,12 +68,15 @@ class Reading:
             if head.startswith(starts):
                 raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
         found = load_format(Path(name), self._options.kind) or _format_of(head)
-        if found not in (Format.CSV, Format.TSV):
-            self._refuse_csv_options(f"a {found} file")
-        if found is Format.PARQUET:
-            return self._from_parquet(
-                path, name, lambda part: self._report(Step("reading", int(part * size), size))
+        if head.startswith(_ZIP) and found is not Format.XLSX:
+            raise ParameterError(
+                f"{name} is a ZIP archive or a spreadsheet, not {found}",
+                "Unpack an archive first. For an Excel workbook, pass `kind='xlsx'` or `--format xlsx`.",
             )
+        self._check_options(found, f"a {found} file" if found is not Format.XLSX else "an xlsx file")
+        if found in (Format.PARQUET, Format.XLSX):
+            read = self._from_parquet if found is Format.PARQUET else self._from_xlsx
+            return read(path, name, lambda part: self._report(Step("reading", int(part * size), size)))
         if head.startswith(_PARQUET) and b"\0" in head:
             raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
         file.choose_encoding(self._options.encoding, self.notes)
@@ -77,7 +88,7 @@ class Reading:
 
     def from_object(self, source: Any) -> Iterator[Batch]:
         """Read a data frame or Arrow data."""
-        self._refuse_csv_options(f"a {type(source).__name__}")
+        self._check_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
             return self._noted(self._arrow.from_pandas(source))
@@ -99,15 +110,22 @@ class Reading:
 
         return self._noted(ParquetFile(path, name, self._arrow, advance).batches())
 
+    def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+        require_extra("reading an Excel workbook", "openpyxl")
+        from raylite.router.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
+
+        return XlsxSource(path, name, self._target, self._options, self.notes).batches(advance)
+
     def _noted(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         yield from batches
         self.notes += self._arrow.notes.values()
 
-    def _refuse_csv_options(self, what: str) -> None:
-        if self._options.has_csv_options:
-            raise ParameterError(
-                f"the options `delimiter`, `header` and `skip_lines` apply to CSV and TSV, not to {what}"
-            )
+    def _check_options(self, found: Format | None, what: str) -> None:
+        """Refuse an option that would have no effect on this source."""
+        defaults = ReadOptions()
+        for option, formats in _OPTION_FORMATS.items():
+            if found not in formats and getattr(self._options, option) != getattr(defaults, option):
+                raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
 
 def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[Batch]:
@@ -124,5 +142,7 @@ def _format_of(head: bytes) -> Format:
     """Return the format of a file whose name does not tell."""
     if head.startswith(_PARQUET):
         return Format.PARQUET
+    if head.startswith(_ZIP):
+        return Format.XLSX
     start = b"".join(head.translate(None, b"\0\xef\xbb\xbf\xff\xfe").split())
     return Format.JSON if start.startswith((b'{"', b"[{", b"[]")) else Format.CSV

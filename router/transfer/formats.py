@@ -80,7 +80,8 @@ def import_kind(name: str, head: bytes, encoding: str) -> Kind:
         if head.startswith(magic):
             raise ParameterError(
                 f"{name} is {description}, not SQL",
-                "Unpack the file first, or save a spreadsheet as CSV. raylite decompresses only gzip.",
+                "Unpack an archive first; raylite decompresses only gzip. "
+                "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python.",
             )
     if found := _table_format(name, head[:_SNIFFED_BYTES].decode(encoding, "replace")):
         raise ParameterError(

@@ -23,9 +23,10 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.files import INPUT, OUTPUT
 from raylite.router.cli.help import Command
-from raylite.router.tables.formats import Format
+from raylite.router.tables.formats import EXPORT_FORMATS, Format
 
 _TABLE_FORMATS: Final = [one.value for one in Format]
+_EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 
 
 @click.command(
@@ -50,11 +51,11 @@ _TABLE_FORMATS: Final = [one.value for one in Format]
 @click.option(
     "--format",
     "kind",
-    type=click.Choice([Kind.SQL.value, Kind.SQLITE.value, *_TABLE_FORMATS], case_sensitive=False),
+    type=click.Choice([Kind.SQL.value, Kind.SQLITE.value, *_EXPORT_FORMATS], case_sensitive=False),
     default=None,
     metavar="FORMAT",
     help="The output format: `sql` for SQL statements, `sqlite` for a SQLite database file, "
-    f"or for one table {', '.join(_TABLE_FORMATS)}.  "
+    f"or for one table {', '.join(_EXPORT_FORMATS)}.  "
     "[default: chosen by the extension of the output file]",
 )
 @click.option(
@@ -157,7 +158,7 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
 @click.option(
     "--table",
     metavar="TABLE",
-    help="Load a CSV, TSV, JSON, JSON Lines or Parquet file into this table. A missing table is created.",
+    help="Load a CSV, TSV, JSON, JSON Lines, Parquet or Excel file into this table. A missing table is created.",
 )
 @click.option(
     "--format",
@@ -232,7 +233,7 @@ def import_(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Import SQL, a SQLite file, or CSV, JSON or Parquet.
+    """Import SQL, a SQLite file, or CSV, JSON, Parquet or Excel.
 
     The import runs in one transaction, so either the whole file is applied or none of it. Dumps from sqlite3 and
     from Cloudflare D1 are accepted, and files may be compressed with gzip. A SQLite file can be imported only into a
