@@ -8,7 +8,7 @@ from raylite.policies.errors import UnsupportedVersion
 
 RELEASE: Final = "0.3.0"
 
-DATA_FORMAT: Final = 3
+DATA_FORMAT: Final = 4
 """The format of a data directory and of cold storage (docs/internals/formats.md).
 
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
