@@ -48,7 +48,12 @@ def add(revision):
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_USAGE_STATS_REPORT_URL": "disabled",
         }
-        for script, target in (("surface.py", output / "surface.json"), ("write_data.py", output)):
+        scripts = {
+            "surface.py": output / "surface.json",
+            "write_features.py": output,
+            "write_data.py": output,
+        }
+        for script, target in scripts.items():
             subprocess.run(
                 [venv / "bin/python", "-P", HERE / script, target], cwd=home, env=environment, check=True
             )

@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
+from importlib import metadata
 from pathlib import Path
 
 import raylite
@@ -128,7 +129,10 @@ def main(output):
     cli(*up)  # begins a second segment, so that a checkpoint can replace the first
     wait_until(has_checkpoints)
     wait_until(only_shop_is_awake)
-    if subprocess.run([RAYLITE, "backup", "--help"], capture_output=True, check=False).returncode == 0:
+    has_backup = (
+        subprocess.run([RAYLITE, "backup", "--help"], capture_output=True, check=False).returncode == 0
+    )
+    if has_backup and metadata.version("raylite") != "0.2.0":  # whose `backup` always fails
         cli("backup", "cold")
     else:
         shutil.copytree(DATA / "cold", "cold")
