@@ -27,6 +27,7 @@ from raylite.policies.feed import (
 from raylite.policies.query import Answer, Mode, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client.askers import Asker
+from raylite.router.client.json_encoding import encodes_as_object
 from raylite.router.client.session_order import SessionAsker
 from raylite.router.query.watch import wait_for_commit
 
@@ -60,6 +61,7 @@ _TRIMMED: Final = "is too old: the changes after it were trimmed"
 _NOT_IN_HISTORY: Final = "is not in the database's history, which was replaced by a restore or an import"
 
 
+@encodes_as_object
 class Change(msgspec.Struct, frozen=True):
     """One change of a table, from `Database.changes`.
 

@@ -15,6 +15,7 @@ from raylite.policies.query import Statement, Value
 from raylite.router.client.askers import Asker
 from raylite.router.client.cursors import AsyncRowStream, Batch
 from raylite.router.client.feed_reader import Fields, ask_feed, no_feed
+from raylite.router.client.json_encoding import NotJson
 from raylite.router.client.results import Row
 from raylite.router.client.statements import AsyncStatement
 
@@ -48,7 +49,7 @@ def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
     return FeedState(msgspec.json.decode(settings, type=Settings), str(cursor), size)
 
 
-class AsyncSnapshot:
+class AsyncSnapshot(NotJson):
     """The asyncio version of `Snapshot`, for use with `async for` and `async with`.
 
     Attributes:

@@ -12,10 +12,11 @@ from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, 
 from raylite.router.client.askers import Asker
 from raylite.router.client.background import background
 from raylite.router.client.feed_reader import Change, FeedReader
+from raylite.router.client.json_encoding import NotJson
 from raylite.router.client.parameters import seconds_of
 
 
-class _Changes:
+class _Changes(NotJson):
     """The state that the blocking and the asyncio iterator share. See `Database.changes` for the arguments."""
 
     def __init__(

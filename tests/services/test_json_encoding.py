@@ -47,6 +47,13 @@ def test_result_encodes_as_in_d1(db, encode, sql):
         assert encode(value) == msgspec.json.decode(msgspec.json.encode(value))
 
 
+@ENCODERS
+def test_change_encodes_as_an_object(db, encode):
+    with db.changes() as feed:
+        change = next(feed)
+    assert encode(change) == msgspec.structs.asdict(change)
+
+
 @pytest.mark.parametrize("model", [None, raylite.Result])
 def test_fastapi_handler_can_return_a_result(db, model):
     application, result, sent = FastAPI(), db.execute(PAIRS), []
@@ -82,6 +89,7 @@ def test_iterators_refuse_and_lose_no_item(db, encode):
             (statement.stream(), 1),
             (connection.execute(PAIRS), 2),
             (db.snapshot(), 2),
+            (db.changes(idle_timeout=0.01), 2),
             (statement.watch(idle_timeout=0.01), 1),
         ):
             with pytest.raises((TypeError, ValueError), match="is an iterator"):
