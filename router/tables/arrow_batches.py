@@ -151,9 +151,9 @@ class ArrowSource:
             ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
             return self._convert(name, compute.divide(ticks, _PER_SECOND[kind.unit]))
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
-            if getattr(kind, "tz", None) not in (None, "UTC", "Etc/UTC", "+00:00"):
-                self.note(name, f"has times in the zone {shown(kind.tz)}, which were stored in UTC.")
-            return self._convert(name, _from_time(column))
+            if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
+                self.note(name, f"has times in the zone {shown(str(zone))}, which were stored in UTC.")
+            return self._convert(name, _from_time(name, column))
         elif _is_vector(kind) and self._target.wanted(name, self._options) is not Wanted.TEXT:
             if any(one.null_count for one in leaves(column)):
                 self.note(name, "has vectors with missing elements, which were stored as NaN.")
@@ -249,19 +249,19 @@ def integers(column: Any) -> Values:
     return Values(Kinds.INTEGER | Kinds.LARGE if is_large else Kinds.INTEGER, column.to_pylist())
 
 
-def _from_time(column: Any) -> Any:
+def _from_time(name: str, column: Any) -> Any:
     """Return text that SQLite's date functions understand. A time with a zone is given in UTC."""
     has_zone = pa.types.is_timestamp(column.type) and column.type.tz is not None
     if has_zone:
         column = column.cast(pa.timestamp(column.type.unit))
-    text = without_trailing_zeros(column.cast(pa.string()))
-    if compute.any(compute.starts_with(text, "<")).as_py():  # Arrow writes a message in place of the date
-        raise OverflowError("a date or time is out of range")
+    text = time_text(name, column.cast(pa.string()))
     return compute.binary_join_element_wise(text, "+00:00", "") if has_zone else text
 
 
-def without_trailing_zeros(times: Any) -> Any:
-    """Shorten the fractions of seconds in an array of text."""
+def time_text(name: str, times: Any) -> Any:
+    """Check the text that Arrow makes of a column's times, and shorten their fractions of seconds."""
+    if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
+        raise _unconvertible(name, "a date or time is out of range")
     return compute.replace_substring_regex(times, _TRAILING_ZEROS, r"\1")
 
 

@@ -12,7 +12,7 @@ import pyarrow.parquet
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.tables.arrow_batches import ArrowSource, compute, without_trailing_zeros
+from raylite.router.tables.arrow_batches import ArrowSource, compute, time_text
 from raylite.router.tables.arrow_sizes import decoded_bytes, leaves, rows_at_a_time, widest_bytes
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.options import shown
@@ -40,6 +40,7 @@ class ParquetFile:
 
     _file: pa.NativeFile
     _metadata: Any = None
+    _rows: int
 
     def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
         self._path, self._name, self._source, self._advance = path, name, source, advance
@@ -50,8 +51,10 @@ class ParquetFile:
             with pa.OSFile(str(self._path), "rb") as self._file:
                 reader = self._reader()
                 self._metadata = reader.metadata
+                # Some writers leave the file's own count of rows at 0.
+                self._rows = sum(self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups))
                 yield from self._source.from_stream(
-                    reader.schema_arrow, self._record_batches(reader), self._metadata.num_rows
+                    reader.schema_arrow, self._record_batches(reader), self._rows
                 )
         except (pa.ArrowException, OSError, UnicodeError) as error:
             reason = " ".join(str(error).split())[:200]
@@ -68,18 +71,22 @@ class ParquetFile:
         groups = [self._measure(number) for number in range(self._metadata.num_row_groups)]
         self._check_size(groups, len(reader.schema_arrow))
         int96, done = self._int96_columns(reader.schema_arrow), 0
+        is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
         for number, group in enumerate(groups):
             stored = self._metadata.row_group(number)
             step = rows_at_a_time(stored.num_rows, stored.num_columns, stored.total_byte_size)
             step = max(1, min(step, _DECODED_BYTES * stored.num_rows // max(1, group.most_bytes)))
             wrapped = _read(self._reader("ns"), number, step, int96) if int96 else itertools.repeat(None)
             for batch, finer in zip(_read(reader, number, step), wrapped, strict=False):
-                yield batch if finer is None else _with_nanoseconds(batch, finer.select(int96))
+                if finer is None:
+                    yield batch
+                else:
+                    yield _with_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
                 done += batch.num_rows
-                self._advance(done / max(done, self._metadata.num_rows, 1))
-        if done != self._metadata.num_rows:
+                self._advance(done / max(done, self._rows, 1))
+        if done != self._rows:
             raise ParameterError(
-                f"{self._name} is damaged: it has {done:,} rows, but its footer says {self._metadata.num_rows:,}"
+                f"{self._name} is damaged: it has {done:,} rows, but its metadata says {self._rows:,}"
             )
 
     def _int96_columns(self, schema: pa.Schema) -> list[str]:
@@ -122,7 +129,7 @@ class ParquetFile:
 
     def _check_size(self, groups: list[_Group], columns: int) -> None:
         """Refuse a file that is too large to load, before its rows fill the temporary disk."""
-        least = self._metadata.num_rows * columns + sum(one.least_bytes for one in groups)
+        least = self._rows * columns + sum(one.least_bytes for one in groups)
         may_exceed = sum(one.most_bytes for one in groups) > limits.TRANSFER_BYTES
         counted = (
             sum(map(decoded_bytes, batch.columns))
@@ -164,15 +171,34 @@ def _has_dictionary(chunk: Any) -> bool:
     return chunk.physical_type == "BYTE_ARRAY" and "DICTIONARY" in encodings and "DELTA" not in encodings
 
 
-def _with_nanoseconds(batch: Any, wrapped: Any) -> Any:
+def _with_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
     """Append the last three digits to INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
     for name in wrapped.schema.names:
-        micros = batch[name].cast(pa.timestamp("us"))
-        rest = compute.subtract(
-            wrapped[name].view(pa.int64()), compute.multiply(micros.view(pa.int64()), 1000)
-        )
-        if compute.max(rest).as_py():
-            digits = compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
-            text = compute.binary_join_element_wise(micros.cast(pa.string()), digits, "")
-            batch = batch.set_column(batch.schema.get_field_index(name), name, without_trailing_zeros(text))
+        micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
+        nanos = wrapped[name].view(pa.int64())
+        rest = compute.subtract(nanos, compute.multiply(micros, 1000))
+        if not compute.max(rest).as_py():
+            continue
+        if is_from_arrow:
+            micros = _unshifted(micros, rest)
+            rest = compute.subtract(nanos, compute.multiply(micros, 1000))
+        digits = compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
+        text = compute.binary_join_element_wise(micros.view(pa.timestamp("us")).cast(pa.string()), digits, "")
+        batch = batch.set_column(batch.schema.get_field_index(name), name, time_text(name, text))
     return batch
+
+
+def _unshifted(micros: Any, rest: Any) -> Any:
+    """Correct the timestamps before 1970 that older versions of Arrow wrote with a negative time of day.
+
+    They are read 2^64 nanoseconds too late. That gives them nanoseconds in years in which Arrow cannot have any.
+    """
+    whole, fraction = divmod(1 << 64, 1000)
+    is_far = compute.greater(compute.abs(micros), whole // 2)
+    is_suspect = compute.and_(is_far, compute.less_equal(micros, whole))
+    is_certain = compute.and_(is_suspect, compute.not_equal(rest, 0))
+    if not compute.any(is_certain).as_py():
+        return micros
+    is_shifted = compute.or_(is_certain, compute.and_(is_suspect, compute.greater(micros, 0)))
+    shift = compute.if_else(compute.less(rest, fraction), whole + 1, whole)
+    return compute.if_else(is_shifted, compute.subtract(micros, shift), micros)

@@ -1,6 +1,7 @@
 """Parquet files load with the values that were written, in bounded memory."""
 
 import datetime as dt
+import struct
 import uuid
 
 import pandas as pd
@@ -66,6 +67,32 @@ def test_int96_keeps_far_dates_and_nanoseconds(path):
         ("0001-01-01 00:00:00", "1969-12-31 23:59:59.999999999"),
         (None, None),
     ]
+
+
+def test_int96_with_a_negative_time_of_day(path):
+    """pyarrow 21 writes a time before 1970 as the next midnight, less some nanoseconds."""
+    options = {"compression": "none", "use_dictionary": False}
+    pq.write_table(pa.table({"v": pa.array([1, 2, 3, 4], pa.timestamp("ns"))}), path, **SPARK, **options)
+    data, epoch = path.read_bytes(), 2_440_588
+    for number, (nanos, day) in enumerate([(-3600 * 10**9, epoch), (-616, epoch), (-(10**9), 1_721_427)], 1):
+        data = data.replace(struct.pack("<qi", number, epoch), struct.pack("<qi", nanos, day))
+    path.write_bytes(data)
+    assert load(path).rows == [
+        ("1969-12-31 23:00:00",),
+        ("1969-12-31 23:59:59.999999384",),
+        ("0001-01-01 23:59:59",),
+        ("1970-01-01 00:00:00.000000004",),
+    ]
+
+
+def test_int96_beyond_the_calendar_is_refused(path):
+    options = {"compression": "none", "use_dictionary": False}
+    pq.write_table(pa.table({"v": pa.array([1], pa.timestamp("ns"))}), path, **SPARK, **options)
+    path.write_bytes(
+        path.read_bytes().replace(struct.pack("<qi", 1, 2_440_588), struct.pack("<qi", 1, 10**8))
+    )
+    with pytest.raises(ParameterError, match=r"'v'.*out of range"):
+        load(path)
 
 
 def test_nested_int96_keeps_far_dates(path):
