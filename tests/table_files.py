@@ -6,7 +6,6 @@ import msgspec
 
 from raylite.policies.table_load import Chunk
 from raylite.router.tables.batches import Encoder
-from raylite.router.tables.notes import value_notes
 from raylite.router.tables.options import ReadOptions
 from raylite.router.tables.sources import Reading
 from raylite.router.tables.target import Target
@@ -35,5 +34,5 @@ def read(source, scratch=None, *, existing=None, **options):
     return Table(
         columns,
         [tuple(map(one.get, columns)) for one in records],
-        " ".join(reading.notes + value_notes(encoder)),
+        " ".join([*reading.notes, *encoder.notes.values()]),
     )

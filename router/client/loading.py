@@ -20,7 +20,6 @@ from raylite.policies.transfer import Imported, Kind
 from raylite.router.client.parameters import seconds_of
 from raylite.router.tables.batches import Encoder
 from raylite.router.tables.formats import Format, require_extra
-from raylite.router.tables.notes import value_notes
 from raylite.router.tables.options import Loaded, ReadOptions
 from raylite.router.tables.output import Output
 from raylite.router.tables.target import COLUMNS_SQL, Target, check_table_name
@@ -134,7 +133,7 @@ def _convert(
     else:
         batches = reading.from_object(source)
     write_chunks(upload, (chunk for batch in batches for chunk in encoder.encode(batch)), stop.check)
-    return reading.notes + value_notes(encoder)
+    return [*reading.notes, *encoder.notes.values()]
 
 
 async def _apply(

@@ -99,7 +99,6 @@ class Encoder:
     Attributes:
         rows: The number of rows so far.
         kinds: The kinds of values in each column so far.
-        with_nul: The columns in which some text has a NUL character.
     """
 
     def __init__(self, target: Target, options: ReadOptions | None = None) -> None:
@@ -107,19 +106,27 @@ class Encoder:
         self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
         self.kinds: dict[str, Kinds] = {}
-        self.with_nul: set[str] = set()
+        self._with_nul: set[str] = set()
 
     @property
     def notes(self) -> dict[str, str]:
-        """The notes on the conversions so far. Notes that differ only in their example have the same key."""
+        """The notes on the values so far. Notes that differ only in their example have the same key."""
         converters = [one for one in self._converters.values() if one]
-        return {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
+        notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
+        for name, kinds in self.kinds.items():
+            if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
+                notes[f"{name} mixed"] = f"Column {shown(name)} has both numbers and text."
+            if name in self._with_nul:
+                notes[f"{name} NUL"] = (
+                    f"Column {shown(name)} has text with a NUL character, where SQLite's text functions stop."
+                )
+        return notes
 
     def encode(self, batch: Batch) -> Iterator[bytes]:
         """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
         batch = {name: self._converted(name, column) for name, column in batch.items()}
         self.declare({name: column.kinds for name, column in batch.items()})
-        self.with_nul.update(name for name, column in batch.items() if column.has_nul())
+        self._with_nul.update(name for name, column in batch.items() if column.has_nul())
         taken = {name: column for name, column in batch.items() if self.target.takes(name)}
         if batch and not taken:
             raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")

@@ -19,6 +19,7 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.tables import notation
+from raylite.router.tables.notes import date_note
 from raylite.router.tables.options import Wanted, shown, type_option
 
 _BOOLEANS: Final = {
@@ -71,7 +72,7 @@ class ColumnConverter:
         """
         self._decimal = decimal
         if self.wanted is Wanted.OTHER:  # SQLite does this conversion
-            self._note_numbers_in_text(values)
+            self._note_unusual(values)
             return values
         if self.wanted is Wanted.BOOLEAN and _SPELLINGS.keys() >= set(values):
             return [_SPELLINGS[one] for one in values]
@@ -154,8 +155,10 @@ class ColumnConverter:
             )
         return blob
 
-    def _note_numbers_in_text(self, values: Sequence[Value]) -> None:
+    def _note_unusual(self, values: Sequence[Value]) -> None:
         texts = dict.fromkeys([one for one in values if type(one) is str])
+        if note := date_note(self.name, next(iter(texts), "")):
+            self.notes.setdefault("date", note)
         if changed := next(filterfalse(_is_plain_number, filter(_SQLITE_NUMBER.fullmatch, texts)), ""):
             self._note("has a type for which SQLite stores text such as {} as a number.", changed)
 

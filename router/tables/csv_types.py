@@ -26,7 +26,7 @@ from raylite.router.tables.notation import (
     is_rounded,
     number_pattern,
 )
-from raylite.router.tables.notes import date_note
+from raylite.router.tables.notes import boolean_note, date_note
 from raylite.router.tables.options import Wanted, shown, type_option
 
 _CODE: Final = r"^-?0\d"
@@ -216,7 +216,7 @@ class ColumnProfile:
                 yield rounding_note(self.name, self._inexact)
         elif self.wanted is not None:
             return
-        elif note := date_note(self.name, self._first):
+        elif note := date_note(self.name, self._first) or boolean_note(self.name, self._first):
             yield note
         elif self._misfit and not self._is_code and 2 * self._nearly_numbers >= self.values:
             yield f"Column {name} is TEXT, because {self._misfit}."

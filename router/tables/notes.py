@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raylite.router.tables.batches import Encoder, Kinds
 from raylite.router.tables.notation import hex_blob
 from raylite.router.tables.options import shown, type_option
 
@@ -35,14 +34,11 @@ def blob_note(column: str, value: object) -> str:
     )
 
 
-def value_notes(encoder: Encoder) -> list[str]:
-    """Return notes on the values that the encoder has seen."""
-    notes = list(encoder.notes.values())
-    for name, kinds in encoder.kinds.items():
-        if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
-            notes.append(f"Column {shown(name)} has both numbers and text.")
-        if name in encoder.with_nul:
-            notes.append(
-                f"Column {shown(name)} has text with a NUL character, where SQLite's text functions stop."
-            )
-    return notes
+def boolean_note(column: str, value: object) -> str:
+    """Return a note if the value is text that SQLite does not take for true or false, and otherwise ""."""
+    if not (isinstance(value, str) and value.lower() in ("true", "false")):
+        return ""
+    return (
+        f"Column {shown(column)} keeps {shown(value)} as text. "
+        f"To store 1 and 0, pass {type_option(column, 'BOOLEAN')}."
+    )

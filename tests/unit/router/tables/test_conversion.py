@@ -54,6 +54,7 @@ def load(request, tmp_path):
         ("BLOB", ["\\x00ff", "X'8950'", "x''"], [b"\0\xff", b"\x89P", b""], ""),
         ("BLOB", ["\\x00", "two words"], [b"\0", "two words"], "other values such as 'two words'"),
         ("DATE", ["2024-01-31"], ["2024-01-31"], ""),
+        ("DATE", ["31.01.2024"], ["31.01.2024"], "keeps dates"),
         ("INTERVAL", ["1 day"], ["1 day"], ""),
         ("STRING", ["a", "007"], ["a", "007"], "SQLite stores text such as '007' as a number"),
     ],

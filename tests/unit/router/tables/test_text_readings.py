@@ -83,6 +83,7 @@ READINGS = {
     ),
     "three decimals": ("a\tb\nx\t1.234\n", {}, [("x", 1.234)], "not as separators of thousands, in 'b'"),
     "codes with E": ("sku,n\n12E12,1\n314659,3\n", {}, [("12E12", 1), ("314659", 3)], "'sku' is TEXT.*code"),
+    "booleans without a type": ("a,b\n1,False\n", {}, [(1, "False")], "'b' keeps 'False' as text.*BOOLEAN"),
     "exponents": ("x,y\n1e5,1e-3\n0.5,2\n", {}, [(1e5, 0.001), (0.5, 2.0)], "^$"),
     "addresses": ("host;load\n192.168.100.200;1,5\n", {}, [("192.168.100.200", 1.5)], "'host' is TEXT"),
     "list among integers": (
