@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
@@ -21,8 +22,9 @@ import cloudpickle
 import ray as _ray
 from ray.exceptions import ActorAlreadyExistsError, RayError
 
-from raylite.actors import log
+from raylite.actors import log, machine
 from raylite.actors.cluster import job_environment, ray_private
+from raylite.policies.backoff import Backoff
 from raylite.policies.restarts import Cause, cause_of_death
 from raylite.policies.system import NAMESPACE
 
@@ -33,6 +35,10 @@ _CHECK_SECONDS: Final = 0.04
 """Interval at which the states that Ray has sent to this process are checked. That costs no request."""
 _SCAN_SECONDS: Final = 0.5
 """Interval at which the GCS is asked for new recipes."""
+BACKOFF: Final = Backoff(0.5, 30.0)
+"""Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
+HEALTHY_SECONDS: Final = 2.0
+"""Time for which an actor must run before its earlier failures are forgotten."""
 
 
 class Recipe(NamedTuple):
@@ -44,7 +50,7 @@ class Recipe(NamedTuple):
 
 
 class Actors(Protocol):
-    """What the restarter needs of Ray. Every method but `is_known_dead` blocks."""
+    """What the restarter needs of Ray. Every method but `is_known_alive` and `is_known_dead` blocks."""
 
     def keys(self, prefix: bytes) -> list[bytes]:
         """See `ray_private.kv_keys`."""
@@ -67,6 +73,9 @@ class Actors(Protocol):
     def id_of(self, handle: Any) -> str:
         """See `ray_private.actor_id`."""
 
+    def is_known_alive(self, handle: Any) -> bool:
+        """See `ray_private.is_known_alive`."""
+
     def is_known_dead(self, handle: Any) -> bool:
         """See `ray_private.is_known_dead`."""
 
@@ -83,6 +92,7 @@ class RayActors:
     keys, get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
     put, delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
     id_of, death = staticmethod(ray_private.actor_id), staticmethod(ray_private.actor_death)
+    is_known_alive = staticmethod(ray_private.is_known_alive)
     is_known_dead = staticmethod(ray_private.is_known_dead)
 
     def create(self, recipe: Recipe) -> Any:
@@ -137,6 +147,20 @@ def with_recipe(prefix: str, actors: Actors = RAY) -> set[str]:
     return {_parse(key)[0] for key in actors.keys(f"{_PREFIX}{prefix}".encode())}
 
 
+def has_recipe(name: str, actors: Actors = RAY) -> bool:
+    """Return whether the named actor runs or awaits its restart. Blocks."""
+    return bool(actors.keys(f"{_PREFIX}{name}/".encode()))
+
+
+@dataclass(slots=True)
+class _Watched:
+    """One process of an actor. `handle` is None if the process died unobserved. Times are those of `boottime`."""
+
+    handle: Any
+    alive_at: float | None = None
+    restart_at: float | None = None
+
+
 class Restarter:
     """Starts each actor that has failed again, from its recipe. A new restarter catches up on what it missed.
 
@@ -147,7 +171,8 @@ class Restarter:
 
     def __init__(self, report: Callable[[str, Cause, str], None], actors: Actors = RAY) -> None:
         self._report, self._actors = report, actors
-        self._handles: dict[bytes, Any] = {}
+        self._watched: dict[bytes, _Watched] = {}
+        self._failures: dict[str, int] = {}
 
     def run(self) -> NoReturn:
         """Watch the actors on this thread. While the head is down, the thread blocks."""
@@ -162,34 +187,51 @@ class Restarter:
     def scan(self) -> None:
         """Follow the actors of new recipes, and handle those that have died unobserved."""
         keys = self._actors.keys(_PREFIX.encode())
-        self._handles = {key: self._handles[key] for key in keys if key in self._handles}
+        self._watched = {key: self._watched[key] for key in keys if key in self._watched}
+        names = {_parse(key)[0] for key in keys}
+        self._failures = {name: count for name, count in self._failures.items() if name in names}
         for key in keys:
-            if key in self._handles:
-                continue
-            name, actor_id = _parse(key)
-            handle = self._actors.follow(name)
-            if handle is not None and self._actors.id_of(handle) == actor_id:
-                self._handles[key] = handle
-            else:
-                self._handle_death(key)
+            if key not in self._watched:
+                name, actor_id = _parse(key)
+                handle = self._actors.follow(name)
+                is_same = handle is not None and self._actors.id_of(handle) == actor_id
+                self._watched[key] = _Watched(handle if is_same else None)
+        self.check()
 
     def check(self) -> None:
-        """Handle the deaths that Ray has announced."""
-        for key in [key for key, handle in self._handles.items() if self._actors.is_known_dead(handle)]:
-            del self._handles[key]
-            self._handle_death(key)
+        """Handle the deaths that Ray has announced, once their restarts are due."""
+        now = machine.boottime()
+        for key, one in [*self._watched.items()]:
+            if one.handle is None or self._actors.is_known_dead(one.handle):
+                if now >= (one.restart_at or 0.0):
+                    self._handle_death(key, one, now)
+            elif one.alive_at is None and self._actors.is_known_alive(one.handle):
+                one.alive_at = now
 
-    def _handle_death(self, key: bytes) -> None:
+    def _count_failure(self, name: str, *, is_first: bool) -> float:
+        """Return the delay of the actor's restart."""
+        earlier = 0 if is_first else self._failures.get(name, 0)
+        self._failures[name] = earlier + 1
+        return BACKOFF.delay(earlier - 1, machine.here.random()) if earlier else 0.0
+
+    def _handle_death(self, key: bytes, process: _Watched, now: float) -> None:
         name, actor_id = _parse(key)
         death = self._actors.death(actor_id)
         if death is None:  # the GCS has freed the name, but has not recorded the death yet
+            del self._watched[key]  # the next scan looks again
             return
         reason, message = death
         cause = cause_of_death(reason)
+        if cause and process.restart_at is None:
+            has_run = process.alive_at is not None and now - process.alive_at >= HEALTHY_SECONDS
+            process.restart_at = now + self._count_failure(name, is_first=has_run)
+            if now < process.restart_at:
+                return
         recipe = self._actors.get(key) if cause else None
         successor = self._start(name, recipe) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
         is_wanted = self._actors.delete(key)
+        del self._watched[key]
         if successor is not None and not is_wanted:
             self._actors.kill(successor)  # `cancel` came in between, and may have missed the successor
         elif cause and is_wanted:

@@ -23,7 +23,7 @@ class FakeRay:
             self.deaths.get,
             str,
         )
-        self.before_create = lambda: None
+        self.before_create, self.now = lambda: None, 0.0
 
     def keys(self, prefix):
         return [key for key in self.store if key.startswith(prefix)]
@@ -41,6 +41,9 @@ class FakeRay:
 
     def follow(self, name):
         return self.names.get(name)
+
+    def is_known_alive(self, handle):
+        return handle not in self.deaths
 
     def is_known_dead(self, handle):
         return handle in self.deaths
@@ -61,8 +64,9 @@ SHOP = Recipe(dict, {"name": "primary:shop"}, ("argument",))
 
 
 @pytest.fixture
-def ray():
+def ray(monkeypatch):
     made = FakeRay()
+    monkeypatch.setattr(restarter.machine, "boottime", lambda: made.now)
     restarter.start(SHOP, made)
     return made
 
@@ -74,6 +78,7 @@ def ray():
 def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
     watching = ray.restarter()
     for _ in range(2):
+        ray.now += restarter.HEALTHY_SECONDS
         ray.die("primary:shop", reason)
         watching.check()
         assert "primary:shop" in ray.names
@@ -90,6 +95,26 @@ def test_actor_that_was_ended_or_cannot_start_stays_dead(ray, reason):
     ray.die("primary:shop", reason)
     watching.check()
     assert (ray.names, ray.store, ray.reports) == ({}, {}, [])
+
+
+def test_actor_that_keeps_failing_at_its_start_is_restarted_ever_later(ray, monkeypatch):
+    monkeypatch.setattr(restarter.machine.here, "random", lambda: 1.0)
+    watching = ray.restarter()
+
+    def delay(lifetime):
+        ray.now += lifetime
+        ray.die("primary:shop", "SYSTEM_ERROR")
+        died = ray.now
+        watching.check()
+        while "primary:shop" not in ray.names:
+            assert restarter.has_recipe("primary:shop", ray)
+            ray.now += 0.25
+            watching.scan()
+        watching.scan()
+        return ray.now - died
+
+    assert [delay(1) for _ in range(9)] == [0, 0.5, 1, 2, 4, 8, 16, 30, 30]
+    assert delay(restarter.HEALTHY_SECONDS) == 0
 
 
 def test_new_restarter_restarts_what_died_before_it(ray):
