@@ -153,6 +153,17 @@ class Machine:
         """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
         _kernel.inherit_oom_score()
 
+    def name_thread(self, name: str) -> None:
+        """Give the calling thread a name of at most seven characters, by which `thread_switches` finds it."""
+        _kernel.name_thread(name)
+
+    def thread_switches(self, pid: int, name: str) -> int | None:
+        """Return a count that changes whenever the named thread of a process has run.
+
+        Return None if the thread runs or waits for a CPU now, or if the operating system does not say.
+        """
+        return _kernel.thread_switches(pid, name)
+
     def resident_bytes(self, pid: int) -> int:
         """Return the physical memory that a process of this user occupies, or 0 if it has exited."""
         import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly

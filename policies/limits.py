@@ -478,7 +478,7 @@ WOKEN_SECONDS = 5.0
 HEALING_SECONDS = 60.0
 """One that was woken for a follower that lost it is watched for so long, to lay it to rest again once it is whole."""
 WOKEN_AT_ONCE = 4
-"""For each node, so many databases are being woken at the same time at most; others wait for their turn."""
+"""Number of hibernating databases per node that are woken for a repair at a time."""
 SETTLE_SECONDS = 30.0
 """A primary that is to end confirms and uploads the rest within this time, or goes on."""
 LAST_UPLOAD_SECONDS = 30.0

@@ -46,6 +46,7 @@ class Node(msgspec.Struct, frozen=True):
         gpu: Whether the node has a GPU or another accelerator.
         autoscaled: Whether the node is a worker that Ray's autoscaler manages.
         draining: Whether Ray has announced the node's end, or `raylite drain` has named the node.
+        cpus: The number of CPUs that the node offers to Ray.
     """
 
     id: str
@@ -58,6 +59,7 @@ class Node(msgspec.Struct, frozen=True):
     gpu: bool = False
     autoscaled: bool = False
     draining: bool = False
+    cpus: int = 0
 
     @property
     def suitability(self) -> Suitability:

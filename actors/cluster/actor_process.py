@@ -11,7 +11,7 @@ from typing import Any
 import ray as _ray
 from ray.exceptions import RayError
 
-from raylite.actors import log, machine
+from raylite.actors import log, machine, progress
 from raylite.actors.cluster import head_status, nodes, ray_private, restart_history
 from raylite.actors.cluster.restarter import Restarter
 from raylite.actors.registry import restarts
@@ -26,6 +26,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 def prepare(name: str) -> None:
     """Protect the process from the kernel's OOM killer, and start its background work. Never waits for the head."""
     machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
+    progress.show_progress()
     restarts.listeners.add(restart_history.add)
     machine.here.thread(_announce, "raylite-announce")
     if name == ROUTING:

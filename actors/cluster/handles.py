@@ -16,7 +16,14 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors import log
-from raylite.actors.cluster import compatibility, drain_requests, head, nodes
+from raylite.actors.cluster import (
+    compatibility,
+    drain_requests,
+    head,
+    nodes,
+    restart_history,
+    restarter,
+)
 from raylite.actors.cluster.handle_cache import HandleCache
 from raylite.actors.cluster.locations import Locations, through_host
 from raylite.actors.cluster.ray_actors import actor as actor_of
@@ -40,10 +47,12 @@ from raylite.actors.executor import DaemonExecutor
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
+from raylite.actors.registry import restarts
+from raylite.actors.registry.liveness import Failure, FailureDetector
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.routing import Routing
-from raylite.actors.registry.supervision import PROBE_SECONDS, replace_if_hung
+from raylite.actors.registry.supervision import registry_failure
 from raylite.actors.registry_client import Registrar, RegistryClient
 from raylite.actors.replica.replica import Replica
 from raylite.actors.rpc import NOT_RUNNING, is_not_running, remote
@@ -164,15 +173,16 @@ async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
         waiting.cancel()
 
 
-_revivals: set[asyncio.Task[bool]] = set()
+_revivals: dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]] = {}
 
 
 def _revival(registry: Any) -> asyncio.Task[bool]:
-    """Goes on when whoever began it gives up waiting: it must not end half-way."""
-    task = asyncio.get_running_loop().create_task(_revive(registry))
-    _revivals.add(task)
-    task.add_done_callback(_revivals.discard)
-    return task
+    """Return the check that all waiting calls share. It outlives them, because a replacement must not stop midway."""
+    key = asyncio.get_running_loop(), registry
+    if key not in _revivals:
+        _revivals[key] = asyncio.create_task(_revive(registry))
+        _revivals[key].add_done_callback(lambda _: _revivals.pop(key))
+    return _revivals[key]
 
 
 async def _revive(registry: Any) -> bool:
@@ -187,12 +197,28 @@ async def _replace_hung_registry(registry: Any) -> bool:
     if plan is None:
         return False
 
+    async def responds() -> bool:
+        with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
+            await registry.status.remote(protocol=PROTOCOL)
+        return True
+
     async def inspect(member: Member) -> object:
         request = encode_payload(m.Inspect(plan.record.registry_id))
         return decode_payload(await call(member.follower, "ask", request))
 
-    suspect = nodes.Process(registry, partial(start_registry, plan))
-    return await replace_if_hung(suspect, plan.members, inspect, PROBE_SECONDS)
+    def replace(failure: Failure) -> None:
+        is_first = nodes.whereabouts(registry) == failure.process  # many callers can notice one hang
+        ray.kill(registry, no_restart=True)
+        start_registry(plan, failure.process.node)
+        if is_first:
+            restarts.listeners.add(restart_history.add)  # this process may be a client
+            restarts.report(REGISTRY, failure.cause)
+
+    detector = FailureDetector(RayCluster(plan.settings), lambda: plan.sites)
+    failure = await registry_failure(detector, responds, plan.members, inspect)
+    if failure is not None:
+        await asked(replace, failure)
+    return failure is not None
 
 
 class Calls:
@@ -349,10 +375,13 @@ class RayCluster(Calls):
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         """See `Cluster.whereabouts`."""
-        handle = await asked(find, actor)
-        if handle is None:
-            return Whereabouts()
-        return Whereabouts(await asked(nodes.node_of, handle), not await asked(nodes.is_running, handle))
+
+        def look_up() -> Whereabouts:
+            if (handle := find(actor)) is not None:
+                return nodes.whereabouts(handle)
+            return Whereabouts(starting=restarter.has_recipe(actor))
+
+        return await asked(look_up)
 
     async def publish(self, table: RoutingTable) -> None:
         """See `Cluster.publish`."""

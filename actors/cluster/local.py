@@ -327,7 +327,7 @@ class _Cluster(RayCluster):
         return self._system.copies
 
     async def whereabouts(self, actor: str) -> Whereabouts:
-        return Whereabouts(HERE) if self._system.has(actor) else Whereabouts()
+        return Whereabouts(HERE, pid=os.getpid()) if self._system.has(actor) else Whereabouts()
 
     async def publish(self, table: RoutingTable) -> None:
         await self.call(ROUTING, "publish", table)

@@ -5,7 +5,6 @@ Also what Ray remembers for a system, and how a process starts or joins a cluste
 
 from __future__ import annotations
 
-import asyncio
 import os
 import threading
 import time
@@ -26,20 +25,16 @@ from raylite.actors.cluster import (
     processes,
     ray_node,
     ray_private,
-    restart_history,
 )
 from raylite.actors.cluster.founding import DataDirectory, Holding
-from raylite.actors.cluster.head import asked
-from raylite.actors.registry import restarts
+from raylite.actors.registry.ports import Whereabouts
 from raylite.actors.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.restarts import Cause
 from raylite.policies.system import (
     NAMESPACE,
     NO_REGION,
-    REGISTRY,
     STORAGE_LABEL,
     Node,
     NodeGoal,
@@ -47,7 +42,6 @@ from raylite.policies.system import (
     Site,
     SystemRecord,
 )
-from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 REGION_LABEL = "ray.io/availability-region"
@@ -102,6 +96,7 @@ def node_from(
         gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATORS),
         autoscaled=node in autoscaled,
         draining=node in draining,
+        cpus=int(resources.get("CPU", 0)),
     )
 
 
@@ -360,15 +355,16 @@ def kept_policy() -> bytes:
     return found or b""
 
 
-def is_running(handle: Any) -> bool:
-    """Whether Ray takes this very actor for running: not dead, and not being started again."""
-    return bool(ray_private.actor_record(handle).get("State") == "ALIVE")
+def whereabouts(handle: Any) -> Whereabouts:
+    """Return Ray's record of this very actor. A dead actor counts as starting, because its restart is due."""
+    record = ray_private.actor_record(handle)
+    node, is_running = str(record.get("Address", {}).get("NodeID", "")), record.get("State") == "ALIVE"
+    return Whereabouts("" if set(node) == {"f"} else node, not is_running, record["Pid"] if is_running else 0)
 
 
 def node_of(handle: Any) -> str:
     """The id of the node where this very actor is, or was last; "" if it never was anywhere."""
-    node = str(ray_private.actor_record(handle).get("Address", {}).get("NodeID", ""))
-    return "" if set(node) == {"f"} else node
+    return whereabouts(handle).node
 
 
 class Home(msgspec.Struct, frozen=True):
@@ -397,38 +393,6 @@ def actors_by_node() -> dict[str, list[str]]:
         if one["State"] == "ALIVE" and one["Name"] in ours and one["IsDetached"]:
             found.setdefault(one["Address"]["NodeID"], []).append(one["Name"])
     return found
-
-
-class Process:
-    """One process of an actor, by its handle. A `Suspect`. start_another: of that name, but not on the node given."""
-
-    def __init__(self, handle: Any, start_another: Callable[[str], object]) -> None:
-        self._handle, self._start_another = handle, start_another
-
-    async def answers(self) -> bool:
-        """See `Suspect.answers`."""
-        try:
-            async with asyncio.timeout(limits.REGISTRY_SECONDS):
-                await self._handle.status.remote(protocol=PROTOCOL)
-        except (RayError, TimeoutError):
-            return False
-        return True
-
-    async def is_running(self) -> bool:
-        """See `Suspect.is_running`."""
-        return await asked(is_running, self._handle)
-
-    async def replace(self) -> None:
-        """See `Suspect.replace`."""
-        await asked(self._replace)
-
-    def _replace(self) -> None:
-        node, is_first = node_of(self._handle), is_running(self._handle)  # many callers can notice one hang
-        ray.kill(self._handle, no_restart=True)
-        self._start_another(node)
-        if is_first:
-            restarts.listeners.add(restart_history.add)  # this process may be a client
-            restarts.report(REGISTRY, Cause.HUNG)
 
 
 def connect(address: str, options: dict[str, Any]) -> None:

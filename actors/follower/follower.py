@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from raylite.actors import log, threads
+from raylite.actors import log, progress, threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
 from raylite.actors.cold.prefetch import prefetch
@@ -75,6 +75,10 @@ class Follower(Service):
     async def prefetch(self, database_id: str) -> None:
         """Download a database for a primary that is about to move to this node. See `prefetch`."""
         await prefetch(self.settings, database_id, self.place(copy_directory(database_id, "primary")))
+
+    async def is_progressing(self, pid: int) -> bool:
+        """Return whether the event loop of an actor's process on this node runs. See `progress`."""
+        return await progress.is_progressing(pid)
 
     # Requests
 

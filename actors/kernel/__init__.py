@@ -51,6 +51,12 @@ class Kernel(Protocol):
     def inherit_oom_score(self) -> None:
         """See `Machine.inherit_oom_score`."""
 
+    def name_thread(self, name: str) -> None:
+        """See `Machine.name_thread`."""
+
+    def thread_switches(self, pid: int, name: str) -> int | None:
+        """See `Machine.thread_switches`."""
+
 
 def load() -> Kernel:
     """Return the calls of this operating system.

@@ -8,6 +8,7 @@ import resource
 import select
 import socket
 import struct
+import threading
 import time
 from pathlib import Path
 
@@ -16,6 +17,7 @@ KEEPS_MEMORY_ORDER = os.uname().machine == "x86_64"
 
 _CREDENTIALS = struct.Struct("iII")
 """`struct ucred`: the ids of a process, its user and its group."""
+_THREAD_NAME_BYTES = 15
 
 
 def prepare_process() -> None:
@@ -97,3 +99,26 @@ def inherit_oom_score() -> None:
     with contextlib.suppress(OSError):
         score = Path(f"/proc/{os.getppid()}/oom_score_adj").read_text()
         Path("/proc/self/oom_score_adj").write_text(score)
+
+
+def name_thread(name: str) -> None:
+    """Add the thread's id to the name, because the threads that it starts later inherit the name."""
+    with contextlib.suppress(OSError):
+        Path("/proc/thread-self/comm").write_text(_thread_name(name, str(threading.get_native_id())))
+
+
+def thread_switches(pid: int, name: str) -> int | None:
+    """Read the thread's state and its counts from `/proc`."""
+    with contextlib.suppress(OSError):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):  # another thread has just ended
+                if (task / "comm").read_text(errors="replace").rstrip("\n") != _thread_name(name, task.name):
+                    continue
+                status = dict(line.partition(":")[::2] for line in (task / "status").read_text().splitlines())
+                counts = [int(value) for key, value in status.items() if key.endswith("ctxt_switches")]
+                return None if status["State"].split()[0] == "R" or not counts else sum(counts)
+    return None
+
+
+def _thread_name(name: str, thread_id: str) -> str:
+    return f"{name}-{thread_id}"[:_THREAD_NAME_BYTES]

@@ -143,3 +143,17 @@ def limit_memory(extra_bytes: int) -> bool:
 
 def inherit_oom_score() -> None:
     """Do nothing. macOS has no such score."""
+
+
+def name_thread(name: str) -> None:
+    """Do nothing. Only root can inspect the threads of another process."""
+
+
+def thread_switches(pid: int, name: str) -> int | None:
+    """Return a constant for a stopped process. Any other process may be running."""
+    import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
+
+    try:
+        return 0 if psutil.Process(pid).status() == psutil.STATUS_STOPPED else None
+    except psutil.Error:
+        return None

@@ -406,11 +406,6 @@ class FollowerCalls:
             if not isinstance(answer, BaseException)
         ]
 
-    async def node_answers(self, node: str) -> bool:
-        """Return whether any follower on a node responds. A node without followers counts as responsive."""
-        there = [site.follower for site in self._surveyor.sites if site.node == node]
-        return not there or bool(await self.responding(there))
-
 
 def _close_dial(dial: asyncio.Task[Connection]) -> None:
     if not dial.done():

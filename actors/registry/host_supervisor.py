@@ -14,7 +14,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.registry import restarts
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import FollowerCalls, Surveyor
-from raylite.actors.registry.patience import Patience
+from raylite.actors.registry.liveness import FailureDetector
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.versions import Versions
 from raylite.actors.service import Hold
@@ -29,16 +29,16 @@ REPORT_SECONDS: Final = 1.0
 """Length of a long poll."""
 _PROBE_SECONDS: Final = 0.25
 """Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
-_PROBES_PER_CHECK: Final = 4
-"""Overdue polls after which Ray is asked about the host."""
+_OVERDUE_SECONDS: Final = 1.0
+"""Delay of a report after which the host gets no new guests."""
+_SILENT_SECONDS: Final = 3.0
+"""Further delay after which the host may have failed. It then gets one poll a second, because polls add to its load."""
 _ASSIGN_SECONDS: Final = 1.0
 """Time that a change waits for a host. A slower host applies the change later."""
 _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
 _RELOCATION_SECONDS: Final = 30.0
 """Minimum time between two such moves of a host, because the next node may be no better."""
-_EAGER_CHECKS: Final = 3
-"""Checks that find a silent host running, after which it gets only one poll per check. Polls add to its load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,7 @@ class HostContext:
     versions: Versions
     surveyor: Surveyor
     followers: FollowerCalls
+    detector: FailureDetector
     hold: Hold
     reported: Callable[[HostSupervisor, HostReport], None]
     kept: Callable[[str], tuple[str, ...]]
@@ -83,7 +84,6 @@ class HostSupervisor:
         self._sync_due = asyncio.Event()
         self._cut_off_at: float | None = None
         self._relocate_after = 0.0
-        self._patience = Patience()
         self._replacing = asyncio.Lock()
         self._is_stopped = asyncio.Event()
         context.hold(self._run())
@@ -154,9 +154,7 @@ class HostSupervisor:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._context.databases.catalogue.confirm()
                 version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
-                host = self._cluster.actor(
-                    Host, self.name, seconds=limits.REGISTRY_SECONDS * self._patience.factor(boottime())
-                )
+                host = self._cluster.actor(Host, self.name)
                 await host.assign(Assignments(version, guests, (), True, request))
             except Error:
                 self._sync_due.set()
@@ -186,11 +184,10 @@ class HostSupervisor:
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
 
-    async def _replace_suspect(self, *, elsewhere: bool) -> None:
-        """Replace a host that may only be slow."""
-        await self.replace(elsewhere=elsewhere)
-        restarts.report(self.name, Cause.NODE_LOST if elsewhere else Cause.HUNG)
-        self._patience.replaced(boottime())
+    async def _replace_failed(self, cause: Cause) -> None:
+        await self.replace(elsewhere=cause is Cause.NODE_LOST)
+        restarts.report(self.name, cause)
+        self._context.detector.replaced(self.name)
 
     async def _supervise(self) -> None:
         with contextlib.suppress(Error):  # `_next_report` tries again
@@ -213,53 +210,47 @@ class HostSupervisor:
         self._context.reported(self, report)
         self._context.changed()
 
-    def _hung_checks(self) -> int:
-        return self._patience.checks(self._awake.load(self.name), boottime())
-
     async def _next_report(self) -> HostReport:
-        """Poll until the host responds, and replace it meanwhile if it hangs.
-
-        Silence is counted in checks, so that a pause of the registry counts only once.
-        """
+        """Poll until the host responds, and replace it meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
+        polling = asyncio.create_task(self._poll(arrived))
+        try:
+            await asyncio.wait([arrived], timeout=REPORT_SECONDS + _OVERDUE_SECONDS)
+            while not arrived.done():
+                self._responds = False
+                await asyncio.wait([arrived], timeout=_SILENT_SECONDS)
+                with contextlib.suppress(Error):
+                    await self._replace_if_failed(arrived)
+        finally:
+            polling.cancel()
+        return arrived.result()
 
-        async def poll(seconds: float) -> None:
+    async def _poll(self, arrived: asyncio.Future[HostReport]) -> None:
+        async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
-                due = boottime() + seconds
-                host = self._cluster.actor(Host, self.name, seconds=float(self._hung_checks()))
+                host = self._cluster.actor(Host, self.name, seconds=limits.START_SECONDS)
                 report = await host.report(seconds, self._context.kept(self.name))
-                self._patience.late(boottime() - due, boottime())
                 if not arrived.done():
                     arrived.set_result(report)
 
         seconds = REPORT_SECONDS if self._responds else 0.0
-        probes, running, waiting_since = 0, 0, boottime()
+        eager_until = boottime() + seconds + _OVERDUE_SECONDS + _SILENT_SECONDS
         while True:
-            if running < _EAGER_CHECKS or not probes % _PROBES_PER_CHECK:
-                self._context.hold(poll(seconds))
-            due = boottime() + seconds + _PROBE_SECONDS
-            await asyncio.wait([arrived], timeout=seconds + _PROBE_SECONDS)
-            self._patience.late(boottime() - due, boottime())  # the machine may be overloaded
-            if arrived.done():
-                return arrived.result()
-            seconds, probes = 0.0, probes + 1
-            if probes % _PROBES_PER_CHECK:
-                continue
-            self._responds = False
-            with contextlib.suppress(Error):
-                there = await self._cluster.whereabouts(self.name)
-                self.node = there.node or self.node
-                running = 0 if there.starting else running + 1
-                if not there.node and not there.starting:  # no actor has the name
-                    async with self._replacing:
-                        await self._cluster.start_host(self.name, self.region, self.node)
-                    running = 0
-                elif running >= self._hung_checks() or boottime() - waiting_since > limits.START_SECONDS:
-                    node_responds = await self._context.followers.node_answers(self.node)
-                    if not arrived.done():
-                        log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
-                        await self._replace_suspect(elsewhere=not node_responds)
-                        running, waiting_since = 0, boottime()
+            self._context.hold(ask(seconds))
+            await asyncio.sleep(seconds + _PROBE_SECONDS if boottime() < eager_until else REPORT_SECONDS)
+            seconds = 0.0
+
+    async def _replace_if_failed(self, arrived: asyncio.Future[HostReport]) -> None:
+        failure = await self._context.detector.watch(self.name, lambda: asyncio.shield(arrived))
+        if failure is None:
+            return
+        self.node = failure.process.node or self.node
+        if failure.cause is Cause.CRASH:  # no actor has the name
+            async with self._replacing:
+                await self._cluster.start_host(self.name, self.region, self.node)
+        else:
+            log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
+            await self._replace_failed(failure.cause)
 
     async def _check_followers(self, report: HostReport) -> None:
         """Move the host to another node if it cannot reach followers that the registry can."""
@@ -276,6 +267,6 @@ class HostSupervisor:
         elif self._cut_off_at is None:
             self._cut_off_at = now
         elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
-            self._relocate_after = now + _RELOCATION_SECONDS * self._patience.factor(now)
+            self._relocate_after = now + _RELOCATION_SECONDS * self._context.detector.backoff(self.name)
             log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
-            await self._replace_suspect(elsewhere=True)
+            await self._replace_failed(Cause.NODE_LOST)

@@ -12,6 +12,7 @@ from raylite.actors.machine import boottime
 from raylite.actors.registry.databases import Databases
 from raylite.actors.registry.followers import FollowerCalls, Surveyor
 from raylite.actors.registry.host_supervisor import HostContext, HostSupervisor
+from raylite.actors.registry.liveness import FailureDetector
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.versions import Versions
 from raylite.actors.service import Hold
@@ -30,8 +31,6 @@ from raylite.policies.system import Node, Settings, database_of, primary_name
 
 _ROOM_SECONDS: Final = 3.0
 """Time that a guest waits for an eviction from full hosts."""
-_START_SECONDS: Final = 0.8 * limits.CALL_SECONDS
-"""Time that a guest waits for a host that is starting. The caller gets the reason before its own call times out."""
 _EVICTION_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests while a guest waits."""
 _REMEMBERED_GUESTS: Final = 65_536
@@ -48,13 +47,14 @@ class Hosts:
         versions: Versions,
         surveyor: Surveyor,
         followers: FollowerCalls,
+        detector: FailureDetector,
         settings: Settings,
         hold: Hold,
         reported: Callable[[HostSupervisor, HostReport], None],
         kept: Callable[[str], tuple[str, ...]],
     ) -> None:
         self._context = HostContext(
-            cluster, databases, versions, surveyor, followers, hold, reported, kept, self.changed
+            cluster, databases, versions, surveyor, followers, detector, hold, reported, kept, self.changed
         )
         self._awake, self._settings = databases.awake, settings
         self._supervisors: dict[str, HostSupervisor] = {}
@@ -151,7 +151,7 @@ class Hosts:
                 sum(one.guests for one in loads),
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
-        if waited_seconds >= _START_SECONDS:
+        if waited_seconds >= limits.START_SECONDS:
             raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
         for one in loads:
             if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_SECONDS:

@@ -19,10 +19,17 @@ T = TypeVar("T")
 
 
 class Whereabouts(msgspec.Struct, frozen=True):
-    """An actor's state in Ray. `node` is where it runs or will run, or "". `starting` is set until it runs."""
+    """An actor's state in Ray. Every field has its default if no actor has the name.
+
+    Attributes:
+        node: Where the actor runs or will run, or "".
+        starting: Whether the actor has yet to run, or awaits its restart.
+        pid: The id of the actor's process, once it runs.
+    """
 
     node: str = ""
     starting: bool = False
+    pid: int = 0
 
 
 class Survey(msgspec.Struct, frozen=True):

@@ -8,12 +8,13 @@ from typing import Final
 
 from raylite.actors.registry import restarts
 from raylite.actors.registry.awake import AwakeDatabases
+from raylite.actors.registry.liveness import FailureDetector
 from raylite.actors.registry.ports import Cluster
+from raylite.actors.registry.routing import Routing
 from raylite.actors.registry.versions import Versions
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
-from raylite.policies.restarts import Cause
 from raylite.policies.system import ROUTING
 
 _COALESCE_SECONDS: Final = 0.1
@@ -23,11 +24,12 @@ _COALESCE_SECONDS: Final = 0.1
 class Publication:
     """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
 
-    def __init__(self, awake: AwakeDatabases, cluster: Cluster, versions: Versions) -> None:
-        self._awake, self._cluster, self._versions = awake, cluster, versions
+    def __init__(
+        self, awake: AwakeDatabases, cluster: Cluster, versions: Versions, detector: FailureDetector
+    ) -> None:
+        self._awake, self._cluster, self._versions, self._detector = awake, cluster, versions, detector
         self._delivered = 0
         self._changed: dict[str, None] = {}
-        self._silences = 0
         self._due, self._sending = asyncio.Event(), asyncio.Lock()
 
     def changed(self, name: str) -> None:
@@ -69,16 +71,14 @@ class Publication:
 
     async def check_routing(self) -> None:
         """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
-        try:
+        with contextlib.suppress(Error):
             expected = self._delivered
             if await self._cluster.published() < expected or not (expected or self._sending.locked()):
                 await self.publish()
-            self._silences = 0
-        except Error:
-            self._silences += 1
-        if self._silences >= limits.HEALTH_SILENCES:
-            self._silences = 0
-            with contextlib.suppress(Error):
+            return
+        with contextlib.suppress(Error):
+            if failure := await self._detector.watch(ROUTING, self._cluster.actor(Routing, ROUTING).pid):
                 await self._cluster.replace_routing()
-                restarts.report(ROUTING, Cause.HUNG)
-                await self.publish()
+                restarts.report(ROUTING, failure.cause)
+                self._detector.replaced(ROUTING)
+            await self.publish()

@@ -19,6 +19,7 @@ from raylite.actors.registry.hosts import Hosts
 from raylite.actors.registry.ports import Cluster
 from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
+from raylite.actors.registry.starts import STARTS_PER_NODE, StartQueue
 from raylite.actors.service import Hold
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -70,6 +71,7 @@ class Reconciler:
         self._scheduled: dict[str, bool] = {}
         self._failures: dict[str, str] = {}
         self._room = asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        self._starts = StartQueue(cluster, self.schedule, hold)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -83,11 +85,13 @@ class Reconciler:
 
     async def adopt(self) -> None:
         """Take over from an earlier registry, which may have died at any step."""
-        running = await self._cluster.copies()
+        running = dict.fromkeys(await self._cluster.copies())
         await self._hosts.adopt()  # each host gets a complete list
         for name, entry in self._awake.by_name.items():
-            copies = entry.copies.items()
-            self._runs[name] = [Run(actor, host, entry.database_id, bool(host)) for actor, host in copies]
+            self._runs[name] = [
+                Run(actor, host, entry.database_id, bool(host) or actor in running)
+                for actor, host in entry.copies.items()
+            ]
             if not entry.host or _eager_regions(entry):
                 self.schedule(name)
         for actor in running:
@@ -97,6 +101,11 @@ class Reconciler:
     def primary_run(self, name: str) -> Run | None:
         """Return an object that changes when the database's primary moves, or is stopped and started again."""
         return next((run for run in self._runs.get(name, ()) if run.actor == primary_name(name)), None)
+
+    def has_started(self, actor: str) -> bool:
+        """Return whether a dedicated actor of this name was started, and should still run."""
+        runs = self._runs.get(database_of(actor), ())
+        return any(run.actor == actor and run.is_started and run.database_id and not run.host for run in runs)
 
     def is_adopted(self, entry: DatabaseEntry) -> bool:
         """Return False while this registry's first list may still restart the database's primary in its host."""
@@ -189,7 +198,8 @@ class Reconciler:
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue. After an error, go on in the background.
 
-        With `replicas` false only the primary is changed, and the caller must see to the rest.
+        With `replicas` false only the primary is changed, and the caller must see to the rest. A dedicated actor that
+        must wait for its turn starts in the background.
         """
         try:
             entry = self._awake.by_name.get(name)
@@ -236,11 +246,25 @@ class Reconciler:
             return
         if host:
             await self._hosts[host].assign(start=(config_of(entry, actor),))
-        elif actor == primary_name(entry.name):
-            await self._cluster.start_primary(primary_config(entry))
-        else:
-            await self._cluster.start_replica(entry, region_of(actor))
+        elif not await self._start_process(entry, actor):
+            return
         run.is_started = True
+
+    async def _start_process(self, entry: DatabaseEntry, actor: str) -> bool:
+        """Start a dedicated actor. Return False if it must wait: the queue then schedules its database."""
+        width = sum(max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.nodes(cached=True))
+        if not self._starts.take_turn(actor, width):
+            return False
+        try:
+            if actor == primary_name(entry.name):
+                await self._cluster.start_primary(primary_config(entry))
+            else:
+                await self._cluster.start_replica(entry, region_of(actor))
+        except BaseException:
+            self._starts.remove(actor)
+            raise
+        self._starts.started(actor)
+        return True
 
     async def _stop_unwanted(self, name: str, only: str = "") -> None:
         entry, runs = self._awake.by_name.get(name), self._runs.get(name, [])
@@ -263,6 +287,7 @@ class Reconciler:
             await self._hosts[run.host].assign(stop=(run.actor,))
             self._hosts.closed(run.actor, run.host)
             return
+        self._starts.remove(run.actor)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
                 await self._cluster.actor(Primary, run.actor, seconds=limits.REGISTRY_SECONDS).stop()

@@ -27,6 +27,7 @@ from raylite.actors.registry.followers import Enlistment, FollowerCalls, Surveyo
 from raylite.actors.registry.hibernation import Hibernation
 from raylite.actors.registry.host_supervisor import HostSupervisor
 from raylite.actors.registry.hosts import Hosts
+from raylite.actors.registry.liveness import FailureDetector
 from raylite.actors.registry.membership import Membership
 from raylite.actors.registry.moves import Moves
 from raylite.actors.registry.overview import Overviews
@@ -106,9 +107,12 @@ class Registry(TokenMethods, PrimaryMethods):
         self._versions = Versions()
         self._databases = databases = Databases(catalogue, self._in_doubt)
         self._awake = databases.awake
-        self._publication = Publication(self._awake, cluster, self._versions)
 
         self._surveyor = surveyor = Surveyor(cluster, sites, settings.virtual)
+        # A takeover waits out the previous primary's lease. Allow time for a second attempt.
+        open_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(settings.config)
+        detector = FailureDetector(cluster, lambda: surveyor.sites, open_seconds)
+        self._publication = Publication(self._awake, cluster, self._versions, detector)
         self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, surveyor, self._id)
         self._enlistment = enlistment = Enlistment(followers, surveyor, settings.regions)
         self._rebuilding = Rebuilding(catalogue, settings, self._id, rebuilt, followers.ask)
@@ -118,6 +122,7 @@ class Registry(TokenMethods, PrimaryMethods):
             self._versions,
             surveyor,
             followers,
+            detector,
             settings,
             hold,
             self._reported,
@@ -135,9 +140,9 @@ class Registry(TokenMethods, PrimaryMethods):
             hold,
         )
 
-        self._waking = Waking(databases, reconciler, cluster, surveyor, hold)
+        self._waking = Waking(databases, reconciler, hold)
         self._audit = FollowerAudit(
-            catalogue.page, self._present, followers.ask, self._repair, self._waking.width
+            catalogue.page, self._present, followers.ask, self._repair, self._repair_width
         )
         self._hibernation = Hibernation(
             databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.note
@@ -149,7 +154,7 @@ class Registry(TokenMethods, PrimaryMethods):
             cluster,
             primary_config,
             followers.inspect,
-            followers.node_answers,
+            detector,
             databases.unchanged,
             enlistment.found,
             config=settings.config,
@@ -268,6 +273,9 @@ class Registry(TokenMethods, PrimaryMethods):
     async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
         await self._membership.repair(entry, gone)
 
+    async def _repair_width(self) -> int:
+        return limits.WOKEN_AT_ONCE * max(1, len(await self._surveyor.nodes(cached=True)))
+
     async def _present(self) -> set[str]:
         return {site.follower for site in await self._surveyor.present()}
 
@@ -381,7 +389,10 @@ class Registry(TokenMethods, PrimaryMethods):
             await self._catalogue.insert(entry, former)
             self._audit.note(entry.members)
             await self._enlistment.found(entry)
-        return entry if fork is None else await self.wake(name)
+        if fork is not None:
+            with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
+                return await self.wake(name)
+        return entry
 
     async def ensure(
         self, name: str, location_hint: str, near: str, placement: str = "auto"

@@ -18,7 +18,10 @@ from raylite.policies.system import database_of, primary_name, replica_name
 
 
 class FailureReports:
-    """Passes reports of dedicated actors to `Supervision`. A report never ends a guest: its host is supervised."""
+    """Passes reports of dedicated actors to `Supervision`.
+
+    A report never ends a guest, because its host is supervised. It never starts an actor that waits for its turn.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class FailureReports:
             return False
         entry = await self._lookup(name)
         if not entry.asleep:
-            return not entry.host and await self._supervision.primary_missed(entry)
+            return await self._primary_missed(entry)
         async with self._databases.unchanged(entry) as now:
             if now.asleep:  # the reporter may be a replica that should have stopped
                 replicas = (replica_name(now.name, region) for region in now.replicas)
@@ -56,7 +59,7 @@ class FailureReports:
         async def check(entry: DatabaseEntry) -> None:
             async with room:
                 with contextlib.suppress(Error):  # it is reported again
-                    await self._supervision.primary_missed(entry)
+                    await self._primary_missed(entry)
 
         await asyncio.gather(
             *(check(one) for one in awake.values() if one and one.name in self._databases.awake.dedicated)
@@ -66,5 +69,9 @@ class FailureReports:
     async def replica_lost(self, replica: str) -> bool:
         """See `Registry.report_lost`."""
         entry = await self._databases.get(database_of(replica))
-        is_dedicated = entry.copies.get(replica) == ""
-        return is_dedicated and await self._supervision.replica_lost(entry, region_of(replica))
+        is_started = self._reconciler.has_started(replica)
+        return is_started and await self._supervision.replica_lost(entry, region_of(replica))
+
+    async def _primary_missed(self, entry: DatabaseEntry) -> bool:
+        is_started = not entry.host and self._reconciler.has_started(primary_name(entry.name))
+        return is_started and await self._supervision.primary_missed(entry)

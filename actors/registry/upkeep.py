@@ -50,6 +50,7 @@ class Upkeep:
         """Keep the followers running, even without a quorum. Once open, also watch routing and new regions."""
         served: set[str] = set()
         extending: asyncio.Task[None] | None = None
+        checking: asyncio.Task[None] | None = None
 
         async def extend() -> None:
             nonlocal served
@@ -63,7 +64,8 @@ class Upkeep:
             self._survey_due.clear()
             await self._surveyor.look()
             if self._is_open:
-                await self._publication.check_routing()
+                if checking is None or checking.done():
+                    checking = self._hold(self._publication.check_routing())
                 if extending is None or extending.done():
                     extending = self._hold(extend())
             with contextlib.suppress(TimeoutError):

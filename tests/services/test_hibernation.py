@@ -20,6 +20,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import waking
+from raylite.actors.registry.starts import STARTS_PER_NODE
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -54,14 +55,17 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
         overview = await world.now.overview()
         assert (overview.asleep, overview.tolerated_nodes) == (1, 2)
         assert not set(ACTORS) & set(overview.actors)
+        world.cluster.up.clear()
         woken = await world.now.wake("a")
         assert not woken.asleep
+        assert not await world.now.report_lost("replica:a:weur"), "it waits for its primary"
+        assert [one[:2] for one in world.cluster.done] == [("primary", "a")]
+        world.cluster.up.set()
 
         async def complete() -> bool:
             return world.starts("replica:a:weur") == 1
 
         await until(complete)
-        assert [one[:2] for one in world.cluster.done][:2] == [("primary", "a"), ("wait", "primary:a")]
         await world.now._publication.flush()
         assert list(world.cluster.table.routes) == ["a"]
         started = len(world.cluster.done)
@@ -73,7 +77,7 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
 
 
 def at_once(world: World) -> int:
-    return limits.WOKEN_AT_ONCE * len(world.cluster.alive)
+    return STARTS_PER_NODE * len(world.cluster.alive)
 
 
 async def create_many(world: World) -> list[str]:
@@ -104,15 +108,13 @@ def test_of_many_that_are_woken_at_once_few_start_at_the_same_time(tmp_path: Pat
 def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waking, "_WAIT_SECONDS", 0.05)
-
     async def case(world: World) -> None:
         *others, last = await create_many(world)
         world.cluster.up.clear()
         await asyncio.gather(*(world.now.wake(name) for name in others[: at_once(world)]))
-        with pytest.raises(Unreachable, match="waiting for other databases to wake"):
+        monkeypatch.setattr(waking, "_WAIT_SECONDS", 0.2)
+        with pytest.raises(Unreachable, match="the database is waking"):
             await world.now.wake(last)
-        assert (await world.now.lookup(last)).asleep
         monkeypatch.undo()
         world.cluster.up.set()
         assert not (await world.now.wake(last)).asleep

@@ -315,7 +315,7 @@ def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> No
         await world.create("a")
         assert await world.now.report_lost("replica:a:weur")
         assert not await world.now.report_lost("replica:a:oc")
-        assert world.cluster.done[-1] == ("replica", "replica:a:weur", "node-1", False)
+        assert world.cluster.done[-1] == ("replica", "replica:a:weur", "1", False)
 
     run(tmp_path, case)
 
@@ -468,7 +468,7 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
         world.cluster.on_kill = delete
         assert await world.now.report_missing("a")
         await asyncio.gather(*deletions)
-        started = world.cluster.done.index(("primary", "a", "node-1", False))
+        started = world.cluster.done.index(("primary", "a", "1", False))
         assert ("kill", "primary:a") in world.cluster.done[started:]
 
     run(tmp_path, case)

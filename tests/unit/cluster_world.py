@@ -21,8 +21,18 @@ class FakeActor:
         self._cluster, self._name = cluster, name
 
     async def up(self) -> None:
-        self._cluster.done.append(("wait", self._name))
-        await self._cluster.up.wait()
+        if self._name in self._cluster.silent_followers:
+            raise Unreachable(self._name, "it does not respond")
+        if not self._name.startswith("follower:"):
+            await self._cluster.up.wait()
+
+    async def is_progressing(self, pid: int) -> bool:
+        if self._name in self._cluster.silent_followers:
+            raise Unreachable(self._name, "it does not respond")
+        return self._cluster.is_progressing or bool(self._cluster.state)
+
+    async def pid(self) -> int:
+        return 1
 
     async def status(self) -> ActorStatus:
         cluster = self._cluster
@@ -50,7 +60,9 @@ class FakeCluster:
         self.silent: list[str] = []
         self.settles: Members | None = Members((Member("follower:0", "settled"),))
         self.idle_seconds = 0.0
-        self.there, self.state = Whereabouts("node-1"), ""
+        self.there, self.state = Whereabouts("1", pid=1), ""
+        self.is_progressing = False
+        self.silent_followers: set[str] = set()
         self.failing: set[str] = set()
         self.named: list[str] = []
         self.ended: set[str] = set()

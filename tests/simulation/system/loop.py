@@ -70,7 +70,9 @@ class Process:
 
     def __init__(self, loop: Loop, name: str, node: str) -> None:
         self.name, self.node = name, node
-        self.alive, self._paused = True, False
+        self.alive, self._paused, self._starved = True, False, False
+        self.pid = len(loop.processes) + 1
+        loop.processes[self.pid] = self
         self.at_death: list[Callable[[], None]] = []
         self.died: asyncio.Future[None] = contextvars.Context().run(loop.create_future)
         self._loop = loop
@@ -127,7 +129,15 @@ class Process:
 
     def pause(self) -> None:
         """As SIGSTOP: connections stay open, and nobody is there."""
-        self._paused = True
+        self._paused, self._starved = True, False
+
+    def starve(self) -> None:
+        """As `pause`, but the kernel shows that the process waits for a CPU."""
+        self._paused = self._starved = True
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.alive and self._paused and not self._starved
 
     def resume(self) -> None:
         """As SIGCONT."""
@@ -183,6 +193,7 @@ class Loop(asyncio.BaseEventLoop):
         self.hub = getcurrent()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self.numbers = count()
+        self.processes: dict[int, Process] = {}
         self._kept: list[object] = []
         self.set_task_factory(self._make_task)
 

@@ -138,6 +138,7 @@ class System:
             config=config,
         )
         self.members = Members(())
+        self.start_seconds = START_SECONDS
         self.drains: dict[str, bool] = {}
         self.stopped: dict[str, Actor] = {}
         self.noted: list[str] = []
@@ -266,7 +267,7 @@ class System:
         """Starts an actor unless there is one of that name."""
         if name not in self.actors:
             self.actors[name] = Actor(name, make, node)
-            self._soon(self.loop.random.uniform(*START_SECONDS), name)
+            self._soon(self.loop.random.uniform(*self.start_seconds), name)
 
     def _soon(self, seconds: float, name: str) -> None:
         actor = self.actors[name]
@@ -505,7 +506,10 @@ class Beneath(RayCluster):
     async def whereabouts(self, actor: str) -> Whereabouts:
         await asyncio.sleep(self._system.network.latency())
         found = self._system.actors.get(actor)
-        return Whereabouts(found.node.name, not found.up.is_set()) if found else Whereabouts()
+        if found is None:
+            return Whereabouts()
+        is_up = found.up.is_set()
+        return Whereabouts(found.node.name, not is_up, found.process.pid if is_up else 0)
 
     async def publish(self, table: RoutingTable) -> None:
         self._system.start_routing()

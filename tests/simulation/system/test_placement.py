@@ -10,7 +10,7 @@ from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.host import load
-from raylite.actors.host.host import BUFFER_BYTES, Host
+from raylite.actors.host.host import BUFFER_BYTES
 from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import audit, balancer, hibernation, overview
@@ -379,24 +379,6 @@ def test_database_wakes_on_the_node_that_has_its_file():
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 
 
-def test_slow_host_is_not_replaced_in_a_loop():
-    async def use(system, driver):
-        database, report, processes = await created(driver, "a"), Host.report, []
-
-        async def slow(self, seconds, kept):
-            if self not in processes:
-                processes.append(self)
-            await asyncio.sleep(8)
-            return await report(self, 0.0, kept)
-
-        Host.report = slow
-        await asyncio.sleep(40)
-        assert len(processes) == 2
-        await insert(database, 1)
-
-    used(use, config=SHARED)
-
-
 def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
     async def use(system, driver):
         load.IDLE_GUESTS = 1
@@ -482,23 +464,5 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)
         assert steps == [("closed", True), ("unlocked", True)]
-
-    used(use, config=SHARED)
-
-
-def test_host_that_has_responded_late_may_be_silent_for_longer():
-    async def use(system, driver):
-        await created(driver, "a")
-        actor, report, stalled_until = system.actors["host:enam:0"], Host.report, 0.0
-
-        async def stalling(self, *arguments):
-            await asyncio.sleep(max(0.0, stalled_until - system.loop.now))
-            return await report(self, *arguments)
-
-        Host.report = stalling
-        for seconds in (4, 12):
-            stalled_until = system.loop.now + seconds
-            await asyncio.sleep(seconds + 2)
-        assert system.actors["host:enam:0"] is actor
 
     used(use, config=SHARED)

@@ -289,7 +289,7 @@ def test_start_without_a_usable_node_names_the_label(monkeypatch):
 @pytest.mark.parametrize(
     ("labels", "resources", "traits"),
     [
-        ({}, {"CPU": 1.0, "GPU": 0.0}, {}),
+        ({}, {"CPU": 1.0, "GPU": 0.0}, {"cpus": 1}),
         ({STORAGE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
         ({STORAGE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
         ({"ray.io/market-type": "spot"}, {}, {"spot": True}),

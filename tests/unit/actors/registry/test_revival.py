@@ -1,4 +1,4 @@
-"""Who hangs is replaced; who is slow, unheard of, or being started, is not."""
+"""The check that no quorum grants a lease."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.supervision import lease_is_over, replace_if_hung
+from raylite.actors.registry.supervision import lease_is_over
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
@@ -53,34 +53,3 @@ def test_a_follower_that_holds_the_database_no_more_gives_no_lease() -> None:
         return m.Unknown("db", 0)
 
     assert asyncio.run(lease_is_over(MEMBERS, unknown, SECONDS))
-
-
-class Fake:
-    """A process with the answers of a case."""
-
-    def __init__(self, *, answers: bool, running: bool) -> None:
-        self._answers, self._running = answers, running
-        self.replaced = 0
-
-    async def answers(self) -> bool:
-        return self._answers
-
-    async def is_running(self) -> bool:
-        return self._running
-
-    async def replace(self) -> None:
-        self.replaced += 1
-
-
-@pytest.mark.parametrize("answers", [False, True])
-@pytest.mark.parametrize("running", [False, True])
-@pytest.mark.parametrize("state", [FREE, HELD, HANGS])
-def test_only_a_silent_process_that_runs_and_has_no_lease_is_replaced(
-    answers: bool, running: bool, state: str
-) -> None:
-    fake = Fake(answers=answers, running=running)
-    states = {f"follower:{number}": state for number in range(5)}
-    work = replace_if_hung(fake, MEMBERS, lambda member: _asked(member, states), SECONDS)
-    replaced = asyncio.run(work)
-    assert replaced == (not answers and running and state == FREE)
-    assert fake.replaced == replaced

@@ -5,45 +5,48 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from functools import partial
+from unittest import mock
 
 import msgspec
 import pytest
 from tests.unit.cluster_world import FakeCluster
+from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
+from raylite.actors.registry import liveness
 from raylite.actors.registry.followers import Surveyor
 from raylite.actors.registry.ports import Whereabouts
-from raylite.actors.registry.supervision import REPLACE_LEASES, Supervision
+from raylite.actors.registry.supervision import Supervision, registry_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import Node, PrimaryConfig, Site
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
-REPLACE_SECONDS = REPLACE_LEASES * DEFAULT_CONFIG.lease_seconds
 KILLED = ("kill", "primary:shop")
+FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
+SITES = tuple(Site(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
 class World:
-    """A supervised cluster whose followers all say the same about their lease."""
+    """A supervised cluster in virtual time, whose actors run on node 1 and stand still.
 
-    def __init__(self, *, leased: bool = False, config: Config = DEFAULT_CONFIG) -> None:
-        self.cluster, self.now, self.leased = FakeCluster(), 0.0, leased
-        self.node_answers, self.is_deleted, self.is_asleep = True, False, False
+    Attributes:
+        leased: Returns whether the followers grant a lease, given the seconds since the report.
+        seconds: The time that the last report took.
+    """
+
+    def __init__(self, *, leased: bool = False) -> None:
+        self.cluster, self.leased, self.seconds = FakeCluster(FIVE), lambda _: leased, 0.0
+        self.is_deleted, self.is_asleep = False, False
         self.founded: list[str] = []
+        self.detector = liveness.FailureDetector(self.cluster, lambda: SITES)
         self.supervision = Supervision(
-            self.cluster,
-            self._config,
-            self._inspect,
-            self._answers,
-            self._unchanged,
-            self._found,
-            lambda: self.now,
-            config,
+            self.cluster, self._config, self._inspect, self.detector, self._unchanged, self._found
         )
 
     def _config(self, entry: DatabaseEntry) -> PrimaryConfig:
@@ -51,14 +54,10 @@ class World:
 
     async def _inspect(self, database: str, member: Member) -> object:
         place = origin(database)
-        return m.Holding(database, "x", 1, place, place, MEMBERS, 1.5 if self.leased else 0.0)
+        return m.Holding(database, "x", 1, place, place, MEMBERS, 1.5 * self.leased(now() - self._began))
 
     async def _found(self, entry: DatabaseEntry) -> None:
         self.founded.append(entry.name)
-
-    async def _answers(self, node: str) -> bool:
-        assert node == "node-1"
-        return self.node_answers
 
     @contextlib.asynccontextmanager
     async def _unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
@@ -66,11 +65,26 @@ class World:
             raise DatabaseNotFound(entry.name)
         yield msgspec.structs.replace(entry, asleep=self.is_asleep)
 
-    def miss(self, times: int = 1) -> list[bool]:
-        async def all_at_once() -> list[bool]:
-            return list(await asyncio.gather(*[self.supervision.primary_missed(ENTRY) for _ in range(times)]))
+    def report(self, send, times=1):
+        async def all_at_once():
+            self._began = now()
+            found = await asyncio.gather(*(send() for _ in range(times)))
+            self.seconds = now() - self._began
+            return found
 
-        return asyncio.run(all_at_once())
+        with mock.patch.object(liveness, "boottime", now):
+            return run(all_at_once())
+
+    def miss(self, times=1):
+        return self.report(lambda: self.supervision.primary_missed(ENTRY), times)
+
+    def lose(self):
+        return self.report(lambda: self.supervision.replica_lost(ENTRY, "weur"))
+
+    def fail_registry(self):
+        responds = self.cluster.actor(None, "registry").status
+        inspect = partial(self._inspect, "id")
+        return self.report(lambda: registry_failure(self.detector, responds, MEMBERS, inspect))[0]
 
 
 def test_a_database_that_has_fallen_asleep_meanwhile_is_missed_by_nobody() -> None:
@@ -83,12 +97,14 @@ def test_a_database_that_has_fallen_asleep_meanwhile_is_missed_by_nobody() -> No
 def test_a_missed_primary_is_ended_and_started_away_from_its_node_if_its_region_has_another() -> None:
     world = World()
     assert world.miss() == [True]
-    assert world.cluster.done == [KILLED, ("primary", "shop", "node-1", False)]
+    assert world.cluster.done == [KILLED, ("primary", "shop", "1", False)]
     assert world.founded == ["shop"], "a follower that missed it could promise nothing"
 
 
-def test_a_primary_that_a_quorum_gives_a_lease_is_left_alone() -> None:
-    world = World(leased=True)
+@pytest.mark.parametrize("since", [0, 0.1])
+def test_a_primary_that_a_quorum_gives_a_lease_is_left_alone(since) -> None:
+    world = World()
+    world.leased = lambda seconds: seconds >= since
     assert world.miss() == [False]
     assert world.cluster.done == []
 
@@ -99,99 +115,96 @@ def test_many_that_miss_it_at_once_have_it_replaced_once() -> None:
     assert world.cluster.done.count(KILLED) == 1
 
 
-def test_one_that_was_just_replaced_is_given_time() -> None:
+@pytest.mark.parametrize("there", [Whereabouts("1", pid=1), Whereabouts("1", starting=True)])
+def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None:
     world = World()
-    world.miss()
-    world.now += REPLACE_SECONDS - 0.1
-    assert world.miss() == [False]
+    world.cluster.there, world.cluster.silent_followers = there, {"follower:1"}
+    assert world.miss() == [True]
+    assert (world.cluster.done[-1], world.seconds < 5) == (("primary", "shop", "1", True), True)
 
 
-def test_where_nothing_on_the_node_answers_any_other_node_will_do() -> None:
-    world = World()
-    world.node_answers = False
-    world.miss()
-    assert world.cluster.done[-1] == ("primary", "shop", "node-1", True)
-
-
-@pytest.mark.parametrize("there", [Whereabouts("node-1", starting=True), Whereabouts("", starting=True)])
+@pytest.mark.parametrize("there", [Whereabouts("1", starting=True), Whereabouts("", starting=True)])
 def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts) -> None:
     world = World()
     world.cluster.there = there
-    for _ in range(int(limits.START_SECONDS / REPLACE_SECONDS)):
-        assert world.miss() == [False]
-        world.now += REPLACE_SECONDS
     assert world.miss() == [True]
+    assert world.seconds == pytest.approx(liveness.PROCESS_START_SECONDS, abs=2)
 
 
-def test_longer_lease_gives_a_takeover_more_time() -> None:
-    world = World(config=Config(lease_seconds=30))
-    world.cluster.state = "taking over"
-    assert world.miss() == [False]
-    world.now += REPLACE_LEASES * 30
-    assert world.now > limits.START_SECONDS
-    assert world.miss() == [False]
-    world.now += REPLACE_LEASES * 30
-    assert world.miss() == [True]
-
-
-def test_a_later_start_has_time_of_its_own() -> None:
+def test_primary_that_does_not_open_is_replaced_after_the_limit():
     world = World()
-    world.cluster.there = Whereabouts("node-1", True)
-    assert world.miss() == [False]
-    world.now += 86_400
-    assert world.miss() == [False], "it was well for a day, and is just starting again"
-    world.now += limits.START_SECONDS / 2
-    assert world.miss() == [False]
-    world.now += limits.START_SECONDS / 2
+    world.cluster.state = "taking over"
     assert world.miss() == [True]
+    assert world.seconds == pytest.approx(limits.START_SECONDS, abs=2)
 
 
 @pytest.mark.parametrize(
-    ("state", "replaced"), [("taking over", False), ("open", True), ("over", True), ("", True)]
+    ("state", "nodes", "is_replaced"),
+    [("open", 5, True), ("open", 1, False), ("over", 1, True), ("blocked", 5, False)],
 )
-def test_a_primary_that_has_yet_to_open_is_given_time(state: str, replaced: bool) -> None:
+def test_primary_that_responds_without_a_lease_is_replaced_only_if_that_can_help(state, nodes, is_replaced):
     world = World()
-    world.cluster.state = state
-    assert world.miss() == [replaced]
+    world.cluster.state, world.cluster.alive = state, FIVE[:nodes]
+    assert world.miss() == [is_replaced]
 
 
-def test_what_is_being_started_on_a_node_that_does_not_answer_is_started_elsewhere() -> None:
+def test_primary_that_responds_has_time_to_renew_its_lease():
     world = World()
-    world.cluster.there, world.node_answers = Whereabouts("node-1", starting=True), False
-    assert world.miss() == [True]
+    world.cluster.state, world.leased = "open", lambda seconds: seconds > 1
+    assert world.miss() == [False]
+
+
+def test_process_that_has_replaced_the_failed_one_is_left_alone():
+    world = World()
+    unchanged = world.supervision._unchanged
+
+    def restarted(entry):
+        world.cluster.there = Whereabouts("1", pid=2)
+        return unchanged(entry)
+
+    world.supervision._unchanged = restarted
+    assert world.miss() == [False]
 
 
 def test_a_lost_replica_is_replaced_alike() -> None:
-    world = World()
-    assert asyncio.run(world.supervision.replica_lost(ENTRY, "weur"))
-    assert not asyncio.run(world.supervision.replica_lost(ENTRY, "weur"))
-    name = "replica:shop:weur"
-    assert world.cluster.done == [("kill", name), ("replica", name, "node-1", False)]
+    world, name = World(), "replica:shop:weur"
+    assert world.lose() == [True]
+    assert world.cluster.done == [("kill", name), ("replica", name, "1", False)]
 
 
 def test_a_replica_that_answers_after_all_is_left_alone() -> None:
     world = World()
     world.cluster.state = "serving"
-    assert not asyncio.run(world.supervision.replica_lost(ENTRY, "weur"))
-    world.now += 10 * limits.START_SECONDS
-    assert not asyncio.run(world.supervision.replica_lost(ENTRY, "weur"))
+    assert world.lose() == [False]
 
 
 def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() -> None:
     world = World()
     world.is_deleted = True
-    with pytest.raises(DatabaseNotFound):
-        world.miss()
-    with pytest.raises(DatabaseNotFound):
-        asyncio.run(world.supervision.replica_lost(ENTRY, "weur"))
+    for report in (world.miss, world.lose):
+        with pytest.raises(DatabaseNotFound):
+            report()
     assert world.cluster.done == []
 
 
+@pytest.mark.parametrize(
+    ("changes", "leased", "seconds"),
+    [
+        ({}, False, 0),
+        ({}, True, None),
+        ({"state": "taking over"}, False, None),
+        ({"there": Whereabouts()}, False, None),
+        ({"is_progressing": True}, False, limits.START_SECONDS),
+    ],
+)
+def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, leased, seconds):
+    world = World(leased=leased)
+    vars(world.cluster).update(changes)
+    failure = world.fail_registry()
+    assert (failure and world.seconds) == (None if seconds is None else pytest.approx(seconds, abs=2))
+
+
 # Nodes that come and go
-
-
-FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
-SITES = tuple(Site(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
 class Looking:

@@ -1,0 +1,165 @@
+"""Decides whether an unresponsive actor has failed or is only slow (docs/internals/architecture.md#supervision).
+
+One rule applies to every actor: an actor that is starting or making progress is not hung. Silence alone proves nothing
+on a busy machine, where the observer may be the slow one, and where a replacement adds to the load. The evidence
+therefore comes from the kernel of the actor's node, through a follower on that node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from raylite.actors.follower.follower import Follower
+from raylite.actors.machine import boottime
+from raylite.actors.progress import PROGRESS_SECONDS
+from raylite.actors.registry.ports import Cluster, Whereabouts
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.restarts import Cause
+from raylite.policies.system import Site
+
+PROCESS_START_SECONDS: Final = 300.0
+"""Time that Ray has to start an actor's process."""
+_PAUSE_SECONDS: Final = 0.5
+"""Pause before each check of an actor."""
+_PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
+"""Time that the followers on the actor's node have to respond."""
+_WITNESS_SECONDS: Final = 1.0
+"""Time in which a follower on another node must respond, to show that the observer is neither slow nor cut off."""
+_WITNESSES: Final = 5
+_MAX_BACKOFF: Final = 8
+_BACKOFF_SECONDS: Final = 1800.0
+"""Time without a replacement after which an actor's earlier replacements are forgotten."""
+
+
+class Failure(NamedTuple):
+    """Why an actor must be replaced. The cause is `CRASH` if the actor has no process."""
+
+    cause: Cause
+    process: Whereabouts
+
+    @property
+    def is_node_lost(self) -> bool:
+        """Whether the replacement must start on another node."""
+        return self.cause is Cause.NODE_LOST
+
+
+class FailureDetector:
+    """Watches unresponsive actors.
+
+    Args:
+        cluster: Locates actors and calls followers.
+        sites: Returns where the followers run.
+        limit_seconds: Time after which an actor that makes progress, but still does not work, has failed. Its event
+            loop may be spinning, or its node may lack something that the actor needs.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        sites: Callable[[], Sequence[Site]],
+        limit_seconds: float = limits.START_SECONDS,
+    ) -> None:
+        self._cluster, self._sites, self._limit_seconds = cluster, sites, limit_seconds
+        self._replacements: dict[str, tuple[int, float]] = {}
+        """The backoff of each actor, and the time of its last replacement."""
+
+    async def watch(self, actor: str, works: Callable[[], Awaitable[object]]) -> Failure | None:
+        """Return how the actor has failed, or None as soon as `works` returns a true value.
+
+        `works` is called repeatedly. An `Error` from it counts as false.
+
+        Raises:
+            Unreachable: Ray's head does not respond, so no replacement could start.
+        """
+        recovery = asyncio.create_task(_until_true(works))
+        failure = asyncio.create_task(self._wait_for_failure(actor))
+        try:
+            await asyncio.wait([recovery, failure], return_when=asyncio.FIRST_COMPLETED)
+            return recovery.result() if recovery.done() else failure.result()
+        finally:
+            await _cancel((recovery, failure))
+
+    def backoff(self, actor: str) -> int:
+        """Return the factor by which recent replacements lengthen an actor's time limits."""
+        factor, replaced_at = self._replacements.get(actor, (1, 0.0))
+        return factor if boottime() - replaced_at < _BACKOFF_SECONDS else 1
+
+    def replaced(self, actor: str) -> None:
+        """Give the successor twice as much time, because the actor may only have been slow."""
+        self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
+        self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
+
+    async def _wait_for_failure(self, actor: str) -> Failure:
+        watched, since = None, 0.0
+        while True:
+            await asyncio.sleep(_PAUSE_SECONDS)
+            process = await self._cluster.whereabouts(actor)
+            if process == Whereabouts():
+                return Failure(Cause.CRASH, process)
+            if process != watched:  # it has started, or has been restarted
+                watched, since = process, boottime()
+            if cause := await self._probe(process):
+                if await self._cluster.whereabouts(actor) == process:
+                    return Failure(cause, process)
+                continue
+            seconds = PROCESS_START_SECONDS if process.starting else self._limit_seconds
+            if boottime() - since >= seconds * self.backoff(actor):
+                return Failure(Cause.HUNG, process)
+
+    async def _probe(self, process: Whereabouts) -> Cause | None:
+        """Return a cause only on evidence: the process does not run, or its node is silent while another responds."""
+        sites = self._sites()
+        local = [site.follower for site in sites if site.node == process.node]
+        if not local:
+            return None
+        others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
+
+        async def is_progressing(name: str) -> bool:
+            follower = self._cluster.actor(Follower, name, seconds=_PROBE_SECONDS)
+            if process.starting:
+                await follower.up()
+                return True
+            return await follower.is_progressing(process.pid)
+
+        async def witness(name: str) -> bool:
+            await self._cluster.actor(Follower, name, seconds=_WITNESS_SECONDS).up()
+            return True
+
+        has_progress, has_witness = await asyncio.gather(
+            _first_response(map(is_progressing, local)), _first_response(map(witness, others[:_WITNESSES]))
+        )
+        if has_progress is None:
+            return Cause.NODE_LOST if has_witness else None
+        return None if has_progress else Cause.HUNG
+
+
+async def _until_true(check: Callable[[], Awaitable[object]]) -> None:
+    while True:
+        with contextlib.suppress(Error):
+            if await check():
+                return
+        await asyncio.sleep(_PAUSE_SECONDS)
+
+
+async def _first_response(calls: Iterable[Coroutine[object, object, bool]]) -> bool | None:
+    """Return the result of the first call that succeeds, or None if all raise an `Error`."""
+    tasks = [asyncio.create_task(call) for call in calls]
+    try:
+        while pending := [task for task in tasks if not task.done()]:
+            await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                if task.done() and not isinstance(task.exception(), Error):
+                    return task.result()
+        return None
+    finally:
+        await _cancel(tasks)
+
+
+async def _cancel(tasks: Sequence[asyncio.Task[object]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,145 @@
+"""An actor that is starting or making progress is not replaced, and processes start a few at a time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.test_placement import SHARED, ask, created, dedicated
+
+from raylite.actors.registry import reconciler, restarts
+from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.restarts import Cause
+from raylite.policies.system import REGISTRY, ROUTING
+
+ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING]
+
+
+@pytest.fixture(autouse=True)
+def reported(monkeypatch):
+    """The restarts that the registry reports."""
+    found = []
+    monkeypatch.setattr(restarts, "listeners", [lambda one: found.append((one.actor, one.cause))])
+    return found
+
+
+def with_actor(name, case):
+    async def use(system, driver):
+        database = await created(driver, "a", "weur")
+        await until(lambda: name in system.actors and system.actors[name].up.is_set())
+        await asyncio.sleep(1)
+        await case(system, system.actors[name])
+        await insert(database, 1)
+        assert await rows(database) == [1]
+
+    used(use, config=SHARED if name.startswith("host:") else DEFAULT_CONFIG)
+
+
+async def seconds_until_replaced(system, name, limit=300):
+    actor, began = system.actors[name], system.loop.now
+    async with asyncio.timeout(limit):
+        while system.actors.get(name) in (actor, None) or not system.actors[name].up.is_set():
+            await asyncio.sleep(0.1)
+    return system.loop.now - began
+
+
+@pytest.mark.parametrize("name", ACTORS)
+def test_actor_that_waits_for_a_cpu_is_not_replaced(name, reported):
+    async def case(system, actor):
+        actor.process.starve()
+        await asyncio.sleep(45)
+        actor.process.resume()
+        await asyncio.sleep(5)
+        assert (system.actors[name], reported) == (actor, [])
+
+    with_actor(name, case)
+
+
+@pytest.mark.parametrize(("name", "seconds"), [*zip(ACTORS, (8, 20, 8, 8), strict=True)])
+def test_stopped_actor_is_replaced(name, seconds, reported):
+    async def case(system, actor):
+        actor.process.pause()
+        await seconds_until_replaced(system, name, seconds)
+        assert reported == [(name, Cause.HUNG)]
+
+    with_actor(name, case)
+
+
+def test_actor_that_never_responds_is_replaced_late_and_its_successor_later():
+    async def case(system, _):
+        for factor in (1, 2):
+            system.actors["host:enam:0"].process.starve()
+            assert (
+                0 < await seconds_until_replaced(system, "host:enam:0") - factor * limits.START_SECONDS < 10
+            )
+            await asyncio.sleep(2)
+
+    with_actor("host:enam:0", case)
+
+
+@pytest.mark.parametrize("is_everywhere", [False, True])
+def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, reported):
+    async def case(system, actor):
+        starved = [
+            one.process
+            for name, one in system.actors.items()
+            if one is actor or (name.startswith("follower:") and (is_everywhere or one.node is actor.node))
+        ]
+        for process in starved:
+            process.starve()
+        await asyncio.sleep(20)
+        for process in starved:
+            process.resume()
+        assert reported == ([] if is_everywhere else [(actor.name, Cause.NODE_LOST)])
+        assert (system.actors[actor.name].node is actor.node) == is_everywhere
+
+    with_actor("host:enam:0", case)
+
+
+def test_forks_succeed_while_every_process_starts_slowly(reported):
+    async def use(system, driver):
+        template = await created(driver, "template", "auto")
+        await insert(template, 0)
+        system.start_seconds = (40, 50)
+        for number, placement in enumerate(["dedicated", "shared", "dedicated"], 1):
+            fork = await template.fork(f"tenant{number}", placement=placement)
+            await fork.prepare("INSERT INTO t VALUES (?)").bind(number).run(timeout=300)
+            assert await rows(fork) == [0, number]
+        await asyncio.sleep(120)
+        assert all(system.actors[name].up.is_set() for name in dedicated(system))
+        assert (len(dedicated(system)), reported) == (12, [])
+
+    used(use)
+
+
+def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
+    async def use(system, driver):
+        reconciler.STARTS_PER_NODE = 1
+        names, width = [f"db{number}" for number in range(10)], len(system.nodes)
+        for name in names:
+            await driver.entry(name)
+        system.start_seconds = (5, 6)
+        wakes = asyncio.gather(*(ask(driver, "wake", name) for name in names))
+        most = 0
+        while len(dedicated(system)) < 4 * len(names):
+            most = max(most, sum(not system.actors[name].up.is_set() for name in dedicated(system)))
+            await asyncio.sleep(0.1)
+        await wakes
+        order = [name.partition(":")[0] for name in system.actors if name in dedicated(system)]
+        assert (most, order[: len(names)], reported) == (width, ["primary"] * len(names), [])
+
+    used(use, config=Config(placement="dedicated"))
+
+
+def test_new_registry_starts_the_actors_that_waited_for_their_turn():
+    async def use(system, driver):
+        system.start_seconds = (5, 6)
+        await driver.entry("a")
+        await ask(driver, "wake", "a")
+        assert dedicated(system) == ["primary:a"]
+        system.kill(REGISTRY)
+        await until(lambda: len(dedicated(system)) == 4)
+
+    used(use)
