@@ -36,18 +36,6 @@ def dedicated_slots(config: Config, nodes: int) -> int:
     return config.dedicated_per_node * max(1, nodes)
 
 
-def wakes_dedicated(placement: str, config: Config, nodes: int, awake: int) -> bool:
-    """Return whether a database wakes in its own actors, while `awake` other databases run.
-
-    Hosted databases count too. Among many databases a free slot is kept for a busy one, because a wake that starts
-    processes takes seconds.
-    """
-    mode = effective_mode(placement, config)
-    if mode is PlacementMode.AUTO:
-        return awake < dedicated_slots(config, nodes)
-    return mode is PlacementMode.DEDICATED
-
-
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
     """Return the least loaded host that has room, or "". A host on `node` comes first, since the files are there."""
     with_room = [host for host in hosts if host.guests < host.capacity]

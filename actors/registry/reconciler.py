@@ -21,12 +21,12 @@ from raylite.actors.registry.publication import Publication
 from raylite.actors.registry.rebuilding import Rebuilding
 from raylite.actors.registry.starts import STARTS_PER_NODE, StartQueue
 from raylite.actors.service import Hold
-from raylite.policies import limits
+from raylite.policies import host_placement, limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
-from raylite.policies.host_placement import effective_mode, wakes_dedicated
+from raylite.policies.host_placement import effective_mode
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.replication import Replication, ReplicationMode
 from raylite.policies.system import database_of, primary_name, replica_name
@@ -186,14 +186,26 @@ class Reconciler:
         entry = await self.enlist(entry)
         nodes, regions = await self._surveyor.nodes(cached=True), await self._surveyor.regions(cached=True)
         entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
-        awake = self._awake.load("") + self._awake.hosted
-        is_guest = briefly and effective_mode(entry.placement, self._config) is PlacementMode.AUTO
-        if not is_guest and wakes_dedicated(entry.placement, self._config, len(nodes), awake):
+        if await self._wakes_dedicated(entry, len(nodes), briefly=briefly):
             with self._awake.reserved(actor, ""):
                 yield entry
         else:
             async with self._hosts.place(actor, entry.region) as host:
                 yield entry.in_hosts({actor: host})
+
+    async def _wakes_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
+        """Return whether a database wakes in its own actors, which takes seconds.
+
+        With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
+        wakes are frequent, and the slots are kept for the busy ones.
+        """
+        mode = effective_mode(entry.placement, self._config)
+        if mode is not PlacementMode.AUTO:
+            return mode is PlacementMode.DEDICATED
+        slots = host_placement.dedicated_slots(self._config, nodes)
+        if briefly or len(self._awake.by_name) > slots:
+            return False
+        return await self._databases.catalogue.count() <= slots and self._awake.load("") < slots
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue. After an error, go on in the background.

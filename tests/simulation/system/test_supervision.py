@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.test_placement import SHARED, ask, created, dedicated
+from tests.simulation.system.test_placement import SHARED, ask, created, dedicated, guests, one_slot
 
 from raylite.actors.registry import reconciler, restarts
 from raylite.policies import limits
@@ -143,3 +143,16 @@ def test_new_registry_starts_the_actors_that_waited_for_their_turn():
         await until(lambda: len(dedicated(system)) == 4)
 
     used(use)
+
+
+def test_database_wakes_in_a_host_once_there_are_more_databases_than_slots():
+    async def use(system, driver):
+        one_slot()
+        database = await created(driver, "a")
+        assert dedicated(system) == ["primary:a"]
+        await driver.entry("b")
+        await until(lambda: not dedicated(system))
+        await insert(database, 1)
+        assert (dedicated(system), [*guests(system)]) == ([], ["primary:a"])
+
+    used(use, rest_seconds=5.0)

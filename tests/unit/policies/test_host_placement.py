@@ -9,25 +9,18 @@ from raylite.policies.host_placement import (
     HostLoad,
     choose_host,
     choose_host_for_wake,
+    effective_mode,
     needs_host,
     node_for_host,
-    wakes_dedicated,
 )
 
 
 @pytest.mark.parametrize(
-    ("own", "system", "awake", "expected"),
-    [
-        ("auto", "auto", 7, True),
-        ("auto", "auto", 8, False),
-        ("auto", "dedicated", 99, True),
-        ("auto", "shared", 0, False),
-        ("dedicated", "shared", 99, True),
-        ("shared", "dedicated", 0, False),
-    ],
+    ("own", "system", "expected"),
+    [("auto", "auto", "auto"), ("auto", "shared", "shared"), ("dedicated", "shared", "dedicated")],
 )
-def test_own_placement_overrides_the_systems(own, system, awake, expected):
-    assert wakes_dedicated(own, Config(placement=system), 2, awake) is expected
+def test_own_placement_overrides_the_systems(own, system, expected):
+    assert effective_mode(own, Config(placement=system)) == expected
 
 
 def test_further_host_starts_ahead_for_primaries_only():
