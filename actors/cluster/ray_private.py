@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import importlib
 import json
-import os
 import re
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import cache
-from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
@@ -187,12 +185,9 @@ def reread_token() -> None:
 
 
 def cluster_token() -> str:
-    """Return the Ray cluster's token, or "" if it has none."""
-    loader = getattr(_module("ray._raylet"), "AuthenticationTokenLoader", None)
-    if loader is not None:
-        return str(loader.instance().get_raw_token(ignore_auth_mode=True) or "")
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", Path.home() / ".ray" / "auth_token"))
-    return os.environ.get("RAY_AUTH_TOKEN") or (path.read_text().strip() if path.is_file() else "")
+    """Return the Ray cluster's token, or "" if authentication is off. A token file can exist in either case."""
+    loader = _module("ray._raylet").AuthenticationTokenLoader.instance()
+    return str(loader.get_raw_token(ignore_auth_mode=False) or "")
 
 
 def resolve_address(address: str) -> str:
