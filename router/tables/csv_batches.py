@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pyarrow as pa
 
 from raylite.actors.storage.spool import translated
 from raylite.policies.errors import ParameterError
-from raylite.policies.table_load import fold
 from raylite.router.tables import csv_header, csv_layout
 from raylite.router.tables.batches import Batch
 from raylite.router.tables.csv_cells import CellReader, Lines
@@ -22,8 +20,6 @@ from raylite.router.tables.options import ReadOptions, Wanted, shown
 from raylite.router.tables.target import Target, check_column_count, check_column_names, listed
 from raylite.router.tables.text_files import TextFile
 from raylite.router.transfer.moving import Step
-
-_TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE)
 
 
 class CsvSource:
@@ -37,25 +33,24 @@ class CsvSource:
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
             reader = CellReader(Lines(text, self._file.name), layout)
-            names = self._names(reader.header(), layout) if self._options.header else self._positions(layout)
+            if self._options.header:
+                names = self._names(reader.header(), layout)
+            else:
+                names = csv_header.positional_names(layout.width, self._target, self._file.name)
             check_column_names(names)
             columns = [ColumnProfile(name, self._wanted(name), self._options.decimal) for name in names]
             last_row = _spool(reader, columns, scratch, self._file.report)
         self._notes += choose_notations(columns, layout.delimiter, self._options.decimal)
         if quoted := [names[at] for at in sorted(reader.quoted_columns)]:
-            joined = f", and they join line {reader.first_joined_line} with the next" * bool(
-                reader.first_joined_line
-            )
+            line = reader.first_joined_line
+            joined = f", and they join line {line} with the next" if line else ""
             self._notes.append(
                 f"Quotes were removed from fields of {listed(quoted)}{joined}. "
                 "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
             )
         if reader.empty_rows:
             self._notes.append(f"Empty rows were skipped: {reader.empty_rows:,}.")
-        if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
-            self._notes.append(
-                f"The last row has {shown(total)}, so it may be a total. It was loaded like any row."
-            )
+        self._notes += csv_header.total_notes(last_row)
         yield {column.name: column.convert(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
@@ -95,31 +90,7 @@ class CsvSource:
         """Return a distinct name for each column."""
         if self._options.skip_lines is None and not self._target.column(header[0].strip()):
             self._notes += csv_header.check(layout, self._file.name)
-        given = [one.strip().lstrip("\ufeff") for one in header]
-        reserved, taken = set(map(fold, given)), set[bytes]()
-        names = []
-        for position, (raw, trimmed) in enumerate(zip(header, given, strict=True), 1):
-            name = raw if self._target.column(raw) else trimmed or f"column_{position}"
-            while fold(name) in taken or (name not in (raw, trimmed) and fold(name) in reserved):
-                name = f"{name}_{position}"
-            if name not in (raw, trimmed):
-                reason = f"repeats the name {shown(trimmed)}" if trimmed else "has no name"
-                self._notes.append(f"Column {position} {reason}, so it was named {shown(name)}.")
-            taken.add(fold(name))
-            names.append(name)
-        return names
-
-    def _positions(self, layout: Layout) -> list[str]:
-        """Return the names for a file without a header."""
-        if not self._target.columns:
-            return [f"column_{position}" for position in range(1, layout.width + 1)]
-        names = [one.name for one in self._target.columns.values() if not one.is_generated]
-        if len(names) != layout.width:
-            raise ParameterError(
-                f"{self._file.name} has {layout.width} columns, but table {shown(self._target.table)} has {len(names)}",
-                "Add a header to the file, so that columns are matched by name.",
-            )
-        return names
+        return csv_header.column_names(header, self._target, self._notes)
 
     def _wanted(self, name: str) -> Wanted | None:
         return self._target.wanted(name, self._options) if self._target.takes(name) else Wanted.TEXT

@@ -105,11 +105,6 @@ class ReadOptions(msgspec.Struct):
             if not isinstance(value, str | None):
                 raise ParameterError(f"the {option} must be a name, not {value!r}")
 
-    @property
-    def has_csv_options(self) -> bool:
-        """Whether an option is set that applies only to CSV and TSV."""
-        return (self.delimiter, self.header, self.skip_lines, self.quotes) != (None, True, None, None)
-
     def type_of(self, column: str) -> Wanted | None:
         """Return the type that the caller chose for a column, if any."""
         chosen = (kind for name, kind in self.types.items() if fold(name) == fold(column))
