@@ -26,8 +26,13 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
     **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
 }
-_SPELLINGS: Final[dict[Value, int | None]] = {None: None, 0: 0, 1: 1} | {
-    spell(word): truth for word, truth in _BOOLEANS.items() for spell in (str.lower, str.title, str.upper)
+_SPELLINGS: Final[dict[Value, int | None]] = {
+    **{
+        spell(word): truth for word, truth in _BOOLEANS.items() for spell in (str.lower, str.title, str.upper)
+    },
+    None: None,
+    0: 0,
+    1: 1,
 }
 """The usual values of a BOOLEAN column, which need only a lookup."""
 _MISSING: Final = re.compile(notation.MISSING)
