@@ -234,6 +234,10 @@ LOAD_CHUNK_BYTES = 512 << 10
 """Approximate size of the Arrow data or text that a load converts at a time."""
 LOAD_CHUNK_VALUES = 100_000
 """Maximum number of values that a load converts at a time, because each becomes a Python object."""
+WORKBOOK_TEXT_BYTES = 256 << 20
+"""Maximum uncompressed size of the shared texts of an Excel workbook, which a load holds in memory."""
+WORKBOOK_EXPANSION = 250
+"""Maximum compression ratio of a part of an Excel workbook that is larger than 8 MiB."""
 STAGING_RETRY_SECONDS = 60.0
 """Time for which `write_dataset` retries a step while the database is unavailable."""
 STAGING_IDLE_SECONDS = 48 * 3600.0

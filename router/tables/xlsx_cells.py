@@ -30,10 +30,6 @@ _NS: Final = f"{{{SHEET_MAIN_NS}}}"
 _BLOCK_BYTES: Final = 64 << 10
 _ELEMENT_BYTES: Final = 8 << 20
 """The most XML that is held as a tree: a row, a string, or the list of sheets. A cell has 32,767 characters at most."""
-_WORKBOOK_TEXT_BYTES: Final = 256 << 20
-"""Maximum uncompressed size of the shared texts of an Excel workbook, which a load holds in memory."""
-_WORKBOOK_EXPANSION: Final = 250
-"""Maximum compression ratio of a part of an Excel workbook that is larger than 8 MiB."""
 _SHEET_ROWS: Final = 1 << 20
 _ASIAN_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
     (32, 33), "h:mm:ss"
@@ -160,7 +156,7 @@ class Workbook:
     def _number_formats(self) -> list[str]:
         """Return the number format of each cell style."""
         codes, used = BUILTIN_FORMATS | _ASIAN_FORMATS, []
-        for parent, element in self._elements(ARC_STYLE, _WORKBOOK_TEXT_BYTES, depth=3):
+        for parent, element in self._elements(ARC_STYLE, limits.WORKBOOK_TEXT_BYTES, depth=3):
             if parent.tag == f"{_NS}numFmts":
                 codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
             elif parent.tag == f"{_NS}cellXfs":
@@ -173,7 +169,7 @@ class Workbook:
             _decoded(
                 "".join(one.text or "" for one in (*item.findall(f"{_NS}t"), *item.findall(f"{_NS}r/{_NS}t")))
             )
-            for _, item in self._elements(part, _WORKBOOK_TEXT_BYTES, depth=2)
+            for _, item in self._elements(part, limits.WORKBOOK_TEXT_BYTES, depth=2)
             if item.tag == f"{_NS}si"
         ]
 
@@ -208,7 +204,7 @@ class Workbook:
     def _check_size(self, part: str, limit_bytes: int) -> int:
         """Return the uncompressed size of a part. `zipfile` reads no more than the archive declares."""
         info = self._archive.getinfo(part)
-        limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, _WORKBOOK_EXPANSION * info.compress_size))
+        limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size))
         if info.file_size > limit_bytes:
             what = f"the uncompressed size of {shown(part)} in {self._name}"
             raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
