@@ -35,6 +35,7 @@ def add(revision):
             "--all-extras",
             "--no-default-groups",
             "--no-editable",
+            "--compile-bytecode",  # or Ray's processes may miss their start-up deadlines
         ]
         subprocess.run(
             install, cwd=source, env=os.environ | {"UV_PROJECT_ENVIRONMENT": str(venv)}, check=True
