@@ -204,6 +204,12 @@ def test_a_missing_quorum_is_waited_for_a_while_and_then_told() -> None:
     assert ask(world, query(WRITE, primary=True)).answer == failed(NoQuorum(NAME, 2, 3))
 
 
+def test_missing_quorum_after_a_slow_start_is_retried():
+    world = World()
+    world.on(PRIMARY, After(20.0, GONE), failed(NoQuorum(NAME, 2, 3)))
+    assert isinstance(ask(world, query(WRITE, primary=True, seconds=300.0)).answer, Answer)
+
+
 def test_an_overloaded_or_full_primary_is_told_at_once() -> None:
     for error in (Overloaded("queries", 3), StorageFull("/data", "no space left")):
         world = World()
