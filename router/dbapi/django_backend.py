@@ -8,6 +8,7 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
@@ -190,6 +191,13 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def create_cursor(self, name: str | None = None) -> Cursor:
         """A cursor for Django's SQL."""
         return Cursor(self.connection)
+
+    def _close(self) -> None:
+        """Close the connection. In an `atomic` block, Django defines that as a rollback, so it needs no warning."""
+        if self.connection is not None and self.in_atomic_block:
+            with suppress(dbapi.Error):  # closing ends the transaction anyway
+                self.connection.rollback()
+        super()._close()  # type: ignore[misc]  # its stubs lack it
 
     def is_usable(self) -> bool:
         """Whether it is open, and its database still the one that it was made for, with what was seen of it."""

@@ -10,6 +10,7 @@ PROGRAM = """
 import builtins
 import datetime
 import sys
+import warnings
 
 import django
 from django.conf import settings
@@ -71,6 +72,11 @@ with transaction.atomic():
     except IntegrityError:
         pass
 assert sorted(Group.objects.values_list("name", flat=True)) == ["Editors", "writers"]
+
+with warnings.catch_warnings(action="error"), transaction.atomic():
+    Group.objects.create(name="discarded")
+    connection.close()
+assert not Group.objects.filter(name="discarded").exists()
 
 assert Group.objects.filter(name__iregex="^ED").count() == 1, "SQLite's own function"
 assert Group.objects.filter(name__regex="^ed").count() == 0

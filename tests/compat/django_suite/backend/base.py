@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from raylite.router.dbapi import django_backend
 
 SKIPPED = {
@@ -21,7 +23,7 @@ SKIPPED = {
 
 
 class Features(django_backend.Features):
-    @property
+    @cached_property  # one of the tests assigns to it
     def django_test_skips(self) -> dict[str, set[str]]:  # type: ignore[override]  # Django's is one, too
         return {**super().django_test_skips, **SKIPPED}
 
