@@ -50,9 +50,7 @@ class DatabaseAdmin:
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record where the database is to run."""
         with changing(self._name):
-            await self._registry(limits.START_SECONDS).set_placement(
-                self._name, mode.value, self._database_id
-            )
+            await self._registry().set_placement(self._name, mode.value, self._database_id)
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark for a point in time."""
@@ -86,9 +84,7 @@ class DatabaseAdmin:
         fork_id, fork = await self._ask_primary(lambda primary: primary.fork(self._database_id, bookmark))
         where = (await self._primary()).region
         with changing(name):
-            entry = await self._registry(limits.START_SECONDS).create(
-                name, where, where, "auto", fork_id, fork, "", mode.value
-            )
+            entry = await self._registry().create(name, where, where, "auto", fork_id, fork, "", mode.value)
         return await (await self._router.runtime()).open(entry, where)
 
     async def verify(self) -> Verified:
@@ -106,9 +102,17 @@ class DatabaseAdmin:
         return await (await self._router.runtime()).around.call(actor, method, *arguments, seconds=seconds)
 
     async def _primary(self) -> Placement:
-        return (await (await self._router.runtime()).routing.entry(self._name)).primary
+        """Return where the primary runs, and wait while the database wakes."""
+        routing, until = (await self._router.runtime()).routing, boottime() + limits.START_SECONDS
+        while True:
+            try:
+                return (await routing.entry(self._name)).primary
+            except Unreachable:
+                if boottime() >= until:
+                    raise
+            await asyncio.sleep(limits.RETRY_SECONDS)
 
-    def _registry(self, seconds: float = limits.CALL_SECONDS) -> Registry:
+    def _registry(self, seconds: float = limits.START_SECONDS) -> Registry:
         return remote(Registry, self._call, REGISTRY, seconds)
 
     async def _ask_primary(

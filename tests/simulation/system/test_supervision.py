@@ -156,3 +156,14 @@ def test_database_wakes_in_a_host_once_there_are_more_databases_than_slots():
         assert (dedicated(system), [*guests(system)]) == ([], ["primary:a"])
 
     used(use, rest_seconds=5.0)
+
+
+def test_fork_waits_while_its_template_wakes_in_a_slowly_starting_host():
+    async def use(system, driver):
+        await driver.entry("template")
+        system.start_seconds = (25, 30)
+        template = await driver.connect("template")
+        fork = await template.fork("tenant")
+        assert await fork.prepare("SELECT count(*) FROM sqlite_schema").raw() == [[0]]
+
+    used(use, config=SHARED)
