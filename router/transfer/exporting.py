@@ -6,20 +6,18 @@ that is asked for. SQL is made from it here. So nobody's snapshot waits for a sl
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import gzip
 import os
 import tempfile
 from functools import partial
-from itertools import chain, count
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 import apsw
 import msgspec
 
-from raylite.actors import machine
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.feed_store import remove_feed
@@ -28,8 +26,7 @@ from raylite.actors.storage.files import write_all
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.actors.transfers import Stop
 from raylite.policies import limits
-from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NotPrimary, ParameterError, Unavailable, Unreachable
+from raylite.policies.errors import Error, ParameterError, Unavailable, Unreachable
 from raylite.policies.transfer import Kind, Opened, OpenExport, Part, ReadExport
 from raylite.router.query.router import Router
 from raylite.router.transfer import pipes
@@ -45,10 +42,10 @@ from raylite.router.transfer.moving import (
     in_parallel,
     on_thread,
     publish,
+    restarting,
 )
 from raylite.router.transfer.sqlite_files import make_portable
 
-RETRY: Final = Backoff(0.1, 1.0)
 _TELL_BYTES: Final = 1 << 20
 _BUFFER_BYTES: Final = 1 << 20
 _GZIP_LEVEL: Final = 6
@@ -76,7 +73,9 @@ class Exporter:
     async def _to_file(self, path: Path, kind: Kind, selection: Selection, *, compress: bool) -> Exported:
         """The file at `path`, which replaces what was there; after an error that stands as it was."""
         with beside(path) as image, beside(path) as text, beside(path) as packed:
-            actor, bookmark = await self._fetch(image)
+            actor, bookmark = await restarting(
+                self._router, self._database_id, self._stop, partial(self._fetch, image)
+            )
             if kind is Kind.SQL:
                 await on_thread(partial(self._write, image, text, selection), self._stop)
             else:
@@ -94,18 +93,12 @@ class Exporter:
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
-        began = asyncio.get_running_loop().time()
-        for failures in count():
-            for actor in await self._router.copies():
-                try:
-                    return actor, await self._fetch_from(Way(self._router, actor, self._stop), image)
-                except Unavailable as error:
-                    last = error
-            waited = asyncio.get_running_loop().time() - began
-            if not isinstance(last, Unreachable | NotPrimary) or waited > self._router.config.query_seconds:
-                raise last
-            await asyncio.sleep(RETRY.delay(failures, machine.here.random()))
-        raise AssertionError("unreachable: the time ends the loop")
+        for actor in await self._router.copies():
+            try:
+                return actor, await self._fetch_from(Way(self._router, actor, self._stop), image)
+            except Unavailable as error:
+                last = error
+        raise last
 
     async def _fetch_from(self, way: Way, image: Path) -> str:
         request = OpenExport(self._database_id, self._bookmark, self._stop.left)

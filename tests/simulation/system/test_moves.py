@@ -210,7 +210,7 @@ def test_move_waits_for_the_checksum_of_an_import(tmp_path):
     used(use)
 
 
-@pytest.mark.parametrize("request_", [import_file])
+@pytest.mark.parametrize("request_", [import_file, export])
 def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
