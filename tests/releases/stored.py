@@ -12,7 +12,7 @@ from tests.services.test_local import World
 from raylite.actors.cluster.local import LocalSystem
 
 FIXTURES = Path(__file__).parent / "fixtures"
-RELEASES = sorted(path.parent.name for path in FIXTURES.glob("*/backup.tar.xz"))
+RELEASES = sorted(one.name for one in FIXTURES.iterdir() if one.is_dir())
 READ = "SELECT * FROM t ORDER BY id"
 
 
