@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -76,7 +76,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Where databases run, unless a database has its own placement: `dedicated` in their own actors, `shared` in
     hosts, or `auto` in either."""
     dedicated_per_node: int = 4
-    """Number of databases per node that `auto` placement runs in their own actors. Further databases run in hosts."""
+    """Number of databases per node that `auto` placement runs in their own actors. In a system with more databases,
+    awake or not, each one wakes in a host, and only load gives it its own actors."""
     hosts_per_node: int = 2
     """Maximum number of hosts per node and region. Hosts start when they are needed."""
     host_capacity: int = 1000
@@ -161,7 +162,8 @@ def checked_overrides(given: Mapping[str, float | str] | Config | None) -> dict[
 
 def checked_config(given: Mapping[str, float | str] | Config | None, base: Config = DEFAULT_CONFIG) -> Config:
     """Return `base` with the given settings replaced. Raise `ParameterError` if the result is invalid."""
-    return Config(**(msgspec.structs.asdict(base) | checked_overrides(given)))
+    values: dict[str, Any] = msgspec.structs.asdict(base) | checked_overrides(given)
+    return Config(**values)
 
 
 def changed_settings(config: Config) -> dict[str, float | str]:
