@@ -12,9 +12,9 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.sqlite3 import base as sqlite
+from django.db.backends.sqlite3.client import DatabaseClient
 from django.db.backends.sqlite3.features import DatabaseFeatures
 from django.db.backends.sqlite3.introspection import DatabaseIntrospection
 from django.db.backends.sqlite3.operations import DatabaseOperations
@@ -140,7 +140,7 @@ class Creation(BaseDatabaseCreation):
             return
 
 
-class Client(BaseDatabaseClient):
+class Client(DatabaseClient):
     """`manage.py dbshell -- --command "SELECT 1"`: what follows the dashes is for `raylite execute`."""
 
     executable_name = "raylite"
@@ -161,7 +161,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     operators = {  # noqa: RUF012  # Django reads it from the class
         name: form for name, form in sqlite.DatabaseWrapper.operators.items() if "regex" not in name
     }
-    client_class = Client  # type: ignore[assignment]  # SQLite's own would open a file of that name
+    client_class = Client
     creation_class = Creation  # type: ignore[assignment]  # SQLite's own is about files
     features_class = Features
     introspection_class = Introspection
