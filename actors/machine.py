@@ -153,6 +153,10 @@ class Machine:
         """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
         _kernel.inherit_oom_score()
 
+    def release_memory(self) -> None:
+        """Return the free pages inside this process's heap to the operating system. Blocks for a moment."""
+        _kernel.release_memory()
+
     def name_thread(self, name: str) -> None:
         """Give the calling thread a name of at most seven characters, by which `thread_switches` finds it."""
         _kernel.name_thread(name)

@@ -42,6 +42,7 @@ class Guests:
     Attributes:
         sync_request: See `HostReport`.
         stuck: See `HostReport`.
+        closed: The number of guests that have stopped.
     """
 
     def __init__(self, hosting: Hosting, needs_registry: Callable[[], None]) -> None:
@@ -57,6 +58,7 @@ class Guests:
         self._stops: set[asyncio.Task[None]] = set()
         self._requests = self.sync_request = 1
         self.stuck: dict[str, None] = {}
+        self.closed = 0
 
     def __len__(self) -> int:
         return len(self._assigned)
@@ -232,6 +234,7 @@ class Guests:
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
             self._hosting.host.around.crash(error)
         else:
+            self.closed += 1
             if self._stopping.get(guest.name) is guest:
                 del self._stopping[guest.name]
                 self.stuck.pop(guest.name, None)

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors import machine, threads
 from raylite.actors.host.followers import FollowerWatch
 from raylite.actors.host.guests import Guests
 from raylite.actors.host.load import Load, Positions
@@ -28,6 +28,8 @@ GUEST_DESCRIPTORS: Final = 16
 """File descriptors that are set aside for each guest."""
 BUFFER_BYTES: Final = 1 << 30
 """Budget for the guests' replication windows, idempotency keys and bookmark histories."""
+_RELEASE_SECONDS: Final = 10.0
+"""Shortest interval at which the memory of closed guests is returned to the operating system."""
 _OWN_DESCRIPTORS: Final = 256
 """File descriptors that a host's process keeps for Ray and for connections."""
 
@@ -57,6 +59,7 @@ class Host(Service):
         self._needs_registry.set()
         self.hold(self._followers.run())
         self.hold(self._check_guests())
+        self.hold(self._release_memory())
 
     async def assign(self, change: Assignments) -> None:
         """Start and stop guests. Return once the closed guests have released their directories."""
@@ -147,3 +150,15 @@ class Host(Service):
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
             await self._monitor.check(self.guests.running())
+
+    async def _release_memory(self) -> None:
+        """Keep the process from growing as guests come and go.
+
+        glibc keeps freed memory in the arena of the thread that allocated it, and the next guest may use another.
+        """
+        closed = 0
+        while True:
+            await asyncio.sleep(_RELEASE_SECONDS)
+            if closed != self.guests.closed:
+                closed = self.guests.closed
+                await threads.run(machine.here.release_memory)

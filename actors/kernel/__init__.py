@@ -51,6 +51,9 @@ class Kernel(Protocol):
     def inherit_oom_score(self) -> None:
         """See `Machine.inherit_oom_score`."""
 
+    def release_memory(self) -> None:
+        """See `Machine.release_memory`."""
+
     def name_thread(self, name: str) -> None:
         """See `Machine.name_thread`."""
 

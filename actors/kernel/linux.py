@@ -101,6 +101,14 @@ def inherit_oom_score() -> None:
         Path("/proc/self/oom_score_adj").write_text(score)
 
 
+def release_memory() -> None:
+    """Call glibc's `malloc_trim`. Other C libraries release memory without it."""
+    import ctypes  # noqa: PLC0415 - child processes import this module, and must start quickly
+
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(ctypes.c_size_t(0))
+
+
 def name_thread(name: str) -> None:
     """Add the thread's id to the name, because the threads that it starts later inherit the name."""
     with contextlib.suppress(OSError):

@@ -145,6 +145,10 @@ def inherit_oom_score() -> None:
     """Do nothing. macOS has no such score."""
 
 
+def release_memory() -> None:
+    """Do nothing. The allocator releases free pages by itself."""
+
+
 def name_thread(name: str) -> None:
     """Do nothing. Only root can inspect the threads of another process."""
 

@@ -91,6 +91,9 @@ class Simulated(Machine):
     def set_tcp_timeout(self, connected: Any, seconds: int) -> None:
         connected.set_timeout(seconds)
 
+    def release_memory(self) -> None:
+        """All processes share one real heap."""
+
     def thread_switches(self, pid: int, name: str) -> int | None:
         return 0 if self._loop.processes[pid].is_stopped else None
 

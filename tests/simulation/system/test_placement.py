@@ -466,3 +466,17 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
         assert steps == [("closed", True), ("unlocked", True)]
 
     used(use, config=SHARED)
+
+
+def test_host_releases_memory_only_after_a_guest_has_closed():
+    async def use(system, driver):
+        releases = []
+        system.machine.release_memory = lambda: releases.append(system.loop.now)
+        await created(driver, "a")
+        await asyncio.sleep(30)
+        assert not releases
+        await ask(driver, "delete", "a")
+        await asyncio.sleep(30)
+        assert len(releases) == 1
+
+    used(use, config=SHARED)
