@@ -466,6 +466,8 @@ FOUNDING_SECONDS = 300.0
 """Whoever comes while another process starts the system waits so long for it."""
 START_SECONDS = 60.0
 """An actor process is up within this time, or something is wrong."""
+PROCESS_START_SECONDS = 300.0
+"""Time that a Ray node, or an actor's process, has to start on a busy machine."""
 CATALOGUE_PART = 10_000
 """So many databases the registry reads from its catalogue at once."""
 WATCH_SECONDS = 20.0

@@ -80,11 +80,11 @@ def kill_named(actor: str) -> None:
 def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
     """The results of these calls; raises `Unreachable` if they take longer than an actor's start may."""
     try:
-        return list(ray.get(list(calls), timeout=limits.START_SECONDS))
+        return list(ray.get(list(calls), timeout=limits.PROCESS_START_SECONDS))
     except GetTimeoutError as error:
         advice = "Check the nodes with `ray status`, then try again."
         raise Unreachable(
-            what, f"no response within {limits.START_SECONDS:g} s of starting", advice
+            what, f"no response within {limits.PROCESS_START_SECONDS:g} s of starting", advice
         ) from error
     except RayError as error:
         raise cause_of(error, what) from error
@@ -92,7 +92,7 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
 
 def answered(calls: Sequence[Any]) -> list[Any]:
     """The results of those calls that are answered before an actor's start takes too long; raises nothing."""
-    done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.START_SECONDS)
+    done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_SECONDS)
     found: list[Any] = []
     for one in done:
         with contextlib.suppress(RayError):

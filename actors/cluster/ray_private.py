@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import cache
+from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
@@ -224,6 +225,11 @@ def adjusted_commands(**adjustments: Callable[[list[str]], list[str]]) -> Genera
         yield
     finally:
         services.start_ray_process = start
+
+
+def has_started(temp_dir: str) -> bool:
+    """Return whether `ray start` has brought up the whole node that has this temporary directory."""
+    return Path(temp_dir, "ray_current_cluster").exists()
 
 
 def run_command_line() -> None:

@@ -60,6 +60,10 @@ NODE_ENVIRONMENT = {
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
     RECONNECT_VARIABLE: str(limits.HEAD_RECONNECT_SECONDS),
+    # By default, Ray gives up on a process that a busy machine has not started within 30 or 60 s.
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": f"{limits.PROCESS_START_SECONDS:.0f}",
+    "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_SECONDS:.0f}",
+    "RAY_agent_register_timeout_ms": f"{1000 * limits.PROCESS_START_SECONDS:.0f}",
 }
 """Of the Ray nodes that raylite starts itself, unless the user has set it."""
 

@@ -21,8 +21,6 @@ from raylite.policies.errors import Error
 from raylite.policies.restarts import Cause
 from raylite.policies.system import Site
 
-PROCESS_START_SECONDS: Final = 300.0
-"""Time that Ray has to start an actor's process."""
 _PAUSE_SECONDS: Final = 0.5
 """Pause before each check of an actor."""
 _PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
@@ -106,7 +104,7 @@ class FailureDetector:
                 if await self._cluster.whereabouts(actor) == process:
                     return Failure(cause, process)
                 continue
-            seconds = PROCESS_START_SECONDS if process.starting else self._limit_seconds
+            seconds = limits.PROCESS_START_SECONDS if process.starting else self._limit_seconds
             if boottime() - since >= seconds * self.backoff(actor):
                 return Failure(Cause.HUNG, process)
 

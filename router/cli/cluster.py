@@ -21,10 +21,19 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import cold_check, data_format, final_upload, nodes, processes, ray_node, system
+from raylite.actors.cluster import (
+    cold_check,
+    data_format,
+    final_upload,
+    nodes,
+    processes,
+    ray_node,
+    ray_private,
+    system,
+)
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
-from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile, is_listening
+from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
 from raylite.actors.machine import socket_temp_directory
 from raylite.policies import limits
 from raylite.policies.config import check_running_config, checked_config
@@ -358,7 +367,6 @@ def _within(
 
 
 TEMP_PREFIX = "raylite-"
-START_SECONDS = 60.0
 STOP_SECONDS = 15.0
 POLL_SECONDS = 0.1
 _PORTS = range(20_000, 32_768)
@@ -376,11 +384,14 @@ def start_head(data_dir: Path) -> ClusterFile:
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
     temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_BYTES))
-    ports = free_ports(4, host)
+    ports = free_ports(7, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
         f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
+        # If Ray's agents choose these ports, the raylet waits for them only briefly, and exits on a busy machine.
+        f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
+        f"--runtime-env-agent-port={ports[6]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
     ]  # fmt: skip
     environment = NODE_ENVIRONMENT | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
@@ -395,7 +406,7 @@ def start_head(data_dir: Path) -> ClusterFile:
     )
     with ExitStack() as undo:
         undo.callback(stop_head, cluster)
-        _wait_until_up(process, host, ports[0], data_dir / "ray.log")
+        _wait_until_up(process, temp_dir, data_dir / "ray.log")
         undo.pop_all()
     return cluster
 
@@ -465,18 +476,18 @@ def descendants(pid: int) -> Iterator[int]:
             yield child
 
 
-def _wait_until_up(process: subprocess.Popen[bytes], host: str, port: int, log: Path) -> None:
-    deadline = time.monotonic() + START_SECONDS
+def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -> None:
+    deadline = time.monotonic() + limits.PROCESS_START_SECONDS
     advice = f"See {log} for Ray's output, then run the command again."
     while time.monotonic() < deadline:
         if process.poll() is not None:
             lines = log.read_text(errors="replace").strip().splitlines()[-3:]
             reason = f"Ray exited with status {process.returncode} during startup: {' '.join(lines)}"
             raise Unreachable("the new Ray head node", reason, advice)
-        if is_listening(f"{host}:{port}"):
+        if ray_private.has_started(temp_dir):  # the head's port opens long before a driver can join
             return
-        time.sleep(POLL_SECONDS)  # a port that opens tells nobody
-    reason = f"Ray did not start listening within {START_SECONDS:g} s"
+        time.sleep(POLL_SECONDS)
+    reason = f"Ray did not start within {limits.PROCESS_START_SECONDS:g} s"
     raise Unreachable("the new Ray head node", reason, advice)
 
 

@@ -128,7 +128,7 @@ def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts
     world = World()
     world.cluster.there = there
     assert world.miss() == [True]
-    assert world.seconds == pytest.approx(liveness.PROCESS_START_SECONDS, abs=2)
+    assert world.seconds == pytest.approx(limits.PROCESS_START_SECONDS, abs=2)
 
 
 def test_primary_that_does_not_open_is_replaced_after_the_limit():
