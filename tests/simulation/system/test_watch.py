@@ -363,7 +363,7 @@ def test_slow_run_outlasts_its_polls_and_does_not_block_a_fast_one():
         await fast.reaches([1, 2], 0.5)
         for one in slow:
             await until(lambda one=one: len(one.states) == 2, 10)
-        assert len(starts) == len(slow)
+        assert sum(one < starts[0] + 10 for one in starts) == len(slow)  # later runs are for the second write
 
     used(use)
 
