@@ -158,15 +158,16 @@ class Machine:
         _kernel.release_memory()
 
     def name_thread(self, name: str) -> None:
-        """Give the calling thread a name of at most seven characters, by which `thread_switches` finds it."""
+        """Give the calling thread a name of at most seven characters, by which `thread_usage` finds it."""
         _kernel.name_thread(name)
 
-    def thread_switches(self, pid: int, name: str) -> int | None:
-        """Return a count that changes whenever the named thread of a process has run.
+    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+        """Return a count that changes whenever the named thread of a process has run, and its CPU time in seconds.
 
-        Return None if the thread runs or waits for a CPU now, or if the operating system does not say.
+        The count is None if the thread runs or waits for a CPU now. The result is (None, 0) if the operating system
+        does not say.
         """
-        return _kernel.thread_switches(pid, name)
+        return _kernel.thread_usage(pid, name)
 
     def resident_bytes(self, pid: int) -> int:
         """Return the physical memory that a process of this user occupies, or 0 if it has exited."""

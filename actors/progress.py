@@ -7,7 +7,7 @@ stopped, deadlocked or blocked on a disk. A loop that is only short of CPU time 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Final, NamedTuple
 
 from raylite.actors import machine
 
@@ -18,8 +18,15 @@ _SAMPLES: Final = 15
 _THREAD_NAME: Final = "loop"
 
 
+class Progress(NamedTuple):
+    """Whether an event loop has stood still for `PROGRESS_SECONDS`, and the CPU time that it has used in all."""
+
+    is_still: bool
+    cpu_seconds: float = 0.0
+
+
 def show_progress() -> None:
-    """Make the running event loop visible to `is_progressing`, for as long as the loop lives."""
+    """Make the running event loop visible to `observe`, for as long as the loop lives."""
     loop = asyncio.get_running_loop()
     machine.here.name_thread(_THREAD_NAME)
 
@@ -29,13 +36,13 @@ def show_progress() -> None:
     tick()
 
 
-async def is_progressing(pid: int) -> bool:
-    """Return False if the event loop of a process stands still for `PROGRESS_SECONDS`."""
-    first = machine.here.thread_switches(pid, _THREAD_NAME)
+async def observe(pid: int) -> Progress:
+    """Watch the event loop of a process until it runs, or for `PROGRESS_SECONDS`."""
+    first, cpu_seconds = machine.here.thread_usage(pid, _THREAD_NAME)
     if first is None:
-        return True
+        return Progress(False, cpu_seconds)
     for _ in range(_SAMPLES):  # counted, so that a pause of the whole machine is no evidence
         await asyncio.sleep(PROGRESS_SECONDS / _SAMPLES)
-        if machine.here.thread_switches(pid, _THREAD_NAME) != first:
-            return True
-    return False
+        if machine.here.thread_usage(pid, _THREAD_NAME)[0] != first:
+            return Progress(False, cpu_seconds)
+    return Progress(True, cpu_seconds)

@@ -76,9 +76,9 @@ class Follower(Service):
         """Download a database for a primary that is about to move to this node. See `prefetch`."""
         await prefetch(self.settings, database_id, self.place(copy_directory(database_id, "primary")))
 
-    async def is_progressing(self, pid: int) -> bool:
-        """Return whether the event loop of an actor's process on this node runs. See `progress`."""
-        return await progress.is_progressing(pid)
+    async def observe(self, pid: int) -> progress.Progress:
+        """Return the progress of the event loop of an actor's process on this node."""
+        return await progress.observe(pid)
 
     # Requests
 

@@ -57,8 +57,8 @@ class Kernel(Protocol):
     def name_thread(self, name: str) -> None:
         """See `Machine.name_thread`."""
 
-    def thread_switches(self, pid: int, name: str) -> int | None:
-        """See `Machine.thread_switches`."""
+    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+        """See `Machine.thread_usage`."""
 
 
 def load() -> Kernel:

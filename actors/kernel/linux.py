@@ -115,7 +115,7 @@ def name_thread(name: str) -> None:
         Path("/proc/thread-self/comm").write_text(_thread_name(name, str(threading.get_native_id())))
 
 
-def thread_switches(pid: int, name: str) -> int | None:
+def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
     """Read the thread's state and its counts from `/proc`."""
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -124,8 +124,10 @@ def thread_switches(pid: int, name: str) -> int | None:
                     continue
                 status = dict(line.partition(":")[::2] for line in (task / "status").read_text().splitlines())
                 counts = [int(value) for key, value in status.items() if key.endswith("ctxt_switches")]
-                return None if status["State"].split()[0] == "R" or not counts else sum(counts)
-    return None
+                stat = (task / "stat").read_text().rpartition(")")[2].split()
+                cpu_seconds = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+                return None if stat[0] == "R" or not counts else sum(counts), cpu_seconds
+    return None, 0.0
 
 
 def _thread_name(name: str, thread_id: str) -> str:

@@ -153,11 +153,11 @@ def name_thread(name: str) -> None:
     """Do nothing. Only root can inspect the threads of another process."""
 
 
-def thread_switches(pid: int, name: str) -> int | None:
+def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
     """Return a constant for a stopped process. Any other process may be running."""
     import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
 
     try:
-        return 0 if psutil.Process(pid).status() == psutil.STATUS_STOPPED else None
+        return 0 if psutil.Process(pid).status() == psutil.STATUS_STOPPED else None, 0.0
     except psutil.Error:
-        return None
+        return None, 0.0

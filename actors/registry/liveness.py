@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from raylite.actors.follower.follower import Follower
 from raylite.actors.machine import boottime
-from raylite.actors.progress import PROGRESS_SECONDS
+from raylite.actors.progress import PROGRESS_SECONDS, Progress
 from raylite.actors.registry.ports import Cluster, Whereabouts
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.restarts import Cause
 from raylite.policies.system import Site
 
+T = TypeVar("T")
+
+SPIN_SECONDS: Final = 5.0
+"""CPU time that an event loop may use without responding. Unlike elapsed time, it does not depend on the load."""
 _PAUSE_SECONDS: Final = 0.5
 """Pause before each check of an actor."""
 _PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
@@ -51,8 +56,8 @@ class FailureDetector:
     Args:
         cluster: Locates actors and calls followers.
         sites: Returns where the followers run.
-        limit_seconds: Time after which an actor that makes progress, but still does not work, has failed. Its event
-            loop may be spinning, or its node may lack something that the actor needs.
+        limit_seconds: Time after which an actor that makes progress, but still does not work, has failed. Its node
+            may lack something that the actor needs.
     """
 
     def __init__(
@@ -73,8 +78,9 @@ class FailureDetector:
         Raises:
             Unreachable: Ray's head does not respond, so no replacement could start.
         """
-        recovery = asyncio.create_task(_until_true(works))
-        failure = asyncio.create_task(self._wait_for_failure(actor))
+        responded = asyncio.Event()
+        recovery = asyncio.create_task(_until_true(works, responded))
+        failure = asyncio.create_task(self._wait_for_failure(actor, responded))
         try:
             await asyncio.wait([recovery, failure], return_when=asyncio.FIRST_COMPLETED)
             return recovery.result() if recovery.done() else failure.result()
@@ -91,59 +97,60 @@ class FailureDetector:
         self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
         self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
 
-    async def _wait_for_failure(self, actor: str) -> Failure:
-        watched, since = None, 0.0
+    async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> Failure:
+        watched, since, silent_at_cpu = None, 0.0, math.inf
         while True:
             await asyncio.sleep(_PAUSE_SECONDS)
-            process = await self._cluster.whereabouts(actor)
+            process, backoff = await self._cluster.whereabouts(actor), self.backoff(actor)
             if process == Whereabouts():
                 return Failure(Cause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
-                watched, since = process, boottime()
-            if cause := await self._probe(process):
-                if await self._cluster.whereabouts(actor) == process:
-                    return Failure(cause, process)
-                continue
+                watched, since, silent_at_cpu = process, boottime(), math.inf
+            progress, is_node_lost = await self._probe(process)
             seconds = limits.PROCESS_START_SECONDS if process.starting else self._limit_seconds
-            if boottime() - since >= seconds * self.backoff(actor):
-                return Failure(Cause.HUNG, process)
+            is_hung = boottime() - since >= seconds * backoff
+            if progress is not None:
+                silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
+                responded.clear()
+                is_hung |= progress.is_still or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
+            if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
+                return Failure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
 
-    async def _probe(self, process: Whereabouts) -> Cause | None:
-        """Return a cause only on evidence: the process does not run, or its node is silent while another responds."""
+    async def _probe(self, process: Whereabouts) -> tuple[Progress | None, bool]:
+        """Return the process's progress, or None, and whether its node is silent while another responds."""
         sites = self._sites()
         local = [site.follower for site in sites if site.node == process.node]
         if not local:
-            return None
+            return None, False
         others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
 
-        async def is_progressing(name: str) -> bool:
+        async def observe(name: str) -> Progress:
             follower = self._cluster.actor(Follower, name, seconds=_PROBE_SECONDS)
             if process.starting:
                 await follower.up()
-                return True
-            return await follower.is_progressing(process.pid)
+                return Progress(is_still=False)
+            return await follower.observe(process.pid)
 
         async def witness(name: str) -> bool:
             await self._cluster.actor(Follower, name, seconds=_WITNESS_SECONDS).up()
             return True
 
-        has_progress, has_witness = await asyncio.gather(
-            _first_response(map(is_progressing, local)), _first_response(map(witness, others[:_WITNESSES]))
+        progress, has_witness = await asyncio.gather(
+            _first_response(map(observe, local)), _first_response(map(witness, others[:_WITNESSES]))
         )
-        if has_progress is None:
-            return Cause.NODE_LOST if has_witness else None
-        return None if has_progress else Cause.HUNG
+        return progress, progress is None and has_witness is not None
 
 
-async def _until_true(check: Callable[[], Awaitable[object]]) -> None:
+async def _until_true(check: Callable[[], Awaitable[object]], responded: asyncio.Event) -> None:
     while True:
         with contextlib.suppress(Error):
             if await check():
                 return
+            responded.set()
         await asyncio.sleep(_PAUSE_SECONDS)
 
 
-async def _first_response(calls: Iterable[Coroutine[object, object, bool]]) -> bool | None:
+async def _first_response(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
     """Return the result of the first call that succeeds, or None if all raise an `Error`."""
     tasks = [asyncio.create_task(call) for call in calls]
     try:

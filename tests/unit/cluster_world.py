@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from raylite.actors.progress import Progress
 from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
@@ -26,10 +27,11 @@ class FakeActor:
         if not self._name.startswith("follower:"):
             await self._cluster.up.wait()
 
-    async def is_progressing(self, pid: int) -> bool:
+    async def observe(self, pid: int) -> Progress:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")
-        return self._cluster.is_progressing or bool(self._cluster.state)
+        is_still = not (self._cluster.is_progressing or self._cluster.state)
+        return Progress(is_still, self._cluster.cpu_share * asyncio.get_running_loop().time())
 
     async def pid(self) -> int:
         return 1
@@ -61,7 +63,7 @@ class FakeCluster:
         self.settles: Members | None = Members((Member("follower:0", "settled"),))
         self.idle_seconds = 0.0
         self.there, self.state = Whereabouts("1", pid=1), ""
-        self.is_progressing = False
+        self.is_progressing, self.cpu_share = False, 0.0
         self.silent_followers: set[str] = set()
         self.failing: set[str] = set()
         self.named: list[str] = []

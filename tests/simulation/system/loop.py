@@ -78,7 +78,7 @@ class Process:
         self._loop = loop
         self._kept: list[asyncio.Handle] = []
         self._turns = greenlet(self._run_all, loop.hub)
-        self._blocked = False
+        self._blocked, self._blocked_at = False, 0.0
         loop.keep(self._turns)
 
     def __repr__(self) -> str:
@@ -114,7 +114,7 @@ class Process:
             return
         assert not by_thread, "an event loop must not wait for a thread"
         task = asyncio.current_task(self._loop)
-        self._blocked = True
+        self._blocked, self._blocked_at = True, self._loop.now
         if task:
             asyncio.tasks._leave_task(self._loop, task)
         yield
@@ -134,6 +134,11 @@ class Process:
     def starve(self) -> None:
         """As `pause`, but the kernel shows that the process waits for a CPU."""
         self._paused = self._starved = True
+
+    @property
+    def cpu_seconds(self) -> float:
+        """Only a callback that blocks the event loop takes time."""
+        return self._loop.now - self._blocked_at if self._blocked else 0.0
 
     @property
     def is_stopped(self) -> bool:

@@ -94,8 +94,9 @@ class Simulated(Machine):
     def release_memory(self) -> None:
         """All processes share one real heap."""
 
-    def thread_switches(self, pid: int, name: str) -> int | None:
-        return 0 if self._loop.processes[pid].is_stopped else None
+    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+        process = self._loop.processes[pid]
+        return 0 if process.is_stopped else None, process.cpu_seconds
 
     def random(self) -> float:
         return self._chance.random()

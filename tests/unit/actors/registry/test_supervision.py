@@ -133,7 +133,7 @@ def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts
 
 def test_primary_that_does_not_open_is_replaced_after_the_limit():
     world = World()
-    world.cluster.state = "taking over"
+    world.cluster.state, world.cluster.cpu_share = "taking over", 1.0
     assert world.miss() == [True]
     assert world.seconds == pytest.approx(limits.START_SECONDS, abs=2)
 
@@ -195,6 +195,8 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
         ({"state": "taking over"}, False, None),
         ({"there": Whereabouts()}, False, None),
         ({"is_progressing": True}, False, limits.START_SECONDS),
+        ({"is_progressing": True, "cpu_share": 1.0}, False, liveness.SPIN_SECONDS),
+        ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.SPIN_SECONDS),
     ],
 )
 def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, leased, seconds):
