@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import socket
 import sys
 from collections.abc import Generator
@@ -101,9 +102,23 @@ def _discoverable(command: list[str]) -> list[str]:
     return [part.replace(usual, alias) for part in command]
 
 
+def _without_port_wait(command: list[str]) -> list[str]:
+    """Tell the raylet the HTTP port of its dashboard agent, if the agent's other ports are fixed too.
+
+    The raylet exits if it has not learned a port from the agent within 15 s, which a busy machine can exceed.
+    `ray start` passes every fixed port to the raylet but this one.
+    """
+    port = re.search(r" --listen-port=([1-9]\d*)", " ".join(command))
+    if port is None or "--metrics-agent-port=0" in command:
+        return command
+    return [*command, f"--dashboard_agent_listen_port={port[1]}"]
+
+
 def adjusted_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
-    return ray_private.adjusted_commands(dashboard=_without_usage_stats, raylet=_discoverable)
+    return ray_private.adjusted_commands(
+        dashboard=_without_usage_stats, raylet=lambda command: _without_port_wait(_discoverable(command))
+    )
 
 
 def main() -> None:

@@ -389,7 +389,7 @@ def start_head(data_dir: Path) -> ClusterFile:
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
         f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
-        # If Ray's agents choose these ports, the raylet waits for them only briefly, and exits on a busy machine.
+        # With fixed ports, the raylet does not wait for its agents. See `ray_node._without_port_wait`.
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",

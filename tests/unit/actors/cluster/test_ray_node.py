@@ -120,3 +120,13 @@ def test_node_ip_must_belong_to_this_machine(monkeypatch, given):
     monkeypatch.setenv(ray_node.NODE_IP_VARIABLE, given)
     with pytest.raises(ParameterError, match="not an IPv4 address of this machine"):
         ray_node.node_ip()
+
+
+@pytest.mark.parametrize(("grpc_port", "added"), [(20001, ["--dashboard_agent_listen_port=20002"]), (0, [])])
+def test_raylet_need_not_wait_for_an_agent_with_fixed_ports(grpc_port, added):
+    command = [
+        "raylet",
+        f"--metrics-agent-port={grpc_port}",
+        "--dashboard_agent_command=a --listen-port=20002",
+    ]
+    assert ray_node._without_port_wait(command) == command + added
