@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import cache
@@ -268,6 +269,8 @@ def on_node(node: str) -> dict[str, Any]:
 
 
 _ATTEMPTS = 2
+_BUSY_LOAD = 3
+"""Load average per CPU above which a spare process would only delay the actors that callers wait for."""
 
 
 async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
@@ -276,6 +279,8 @@ async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> Non
     mark: a file that all actors of the node touch here; run_task: runs a task on it in a worker that ends with it, and
     says whether that was started for it.
     """
+    if os.getloadavg()[0] > _BUSY_LOAD * (os.cpu_count() or 1):
+        return
     asked = time.time()
     touched = _touched(mark)
     await asyncio.sleep(max(0.0, touched + SPARE_PROCESS_SECONDS - asked))

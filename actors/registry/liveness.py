@@ -13,6 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
+from raylite.actors import machine
 from raylite.actors.follower.follower import Follower
 from raylite.actors.machine import boottime
 from raylite.actors.progress import PROGRESS_SECONDS, Progress
@@ -27,7 +28,8 @@ T = TypeVar("T")
 SPIN_SECONDS: Final = 5.0
 """CPU time that an event loop may use without responding. Unlike elapsed time, it does not depend on the load."""
 _PAUSE_SECONDS: Final = 0.5
-"""Pause before each check of an actor."""
+"""Pause before the first check of an actor. Later pauses grow, because checks add to the load."""
+_MAX_PAUSE_SECONDS: Final = 5.0
 _PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
 """Time that the followers on the actor's node have to respond."""
 _WITNESS_SECONDS: Final = 1.0
@@ -98,9 +100,9 @@ class FailureDetector:
         self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
 
     async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> Failure:
-        watched, since, silent_at_cpu = None, 0.0, math.inf
+        watched, since, silent_at_cpu = None, boottime(), math.inf
         while True:
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await asyncio.sleep(min(_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
             process, backoff = await self._cluster.whereabouts(actor), self.backoff(actor)
             if process == Whereabouts():
                 return Failure(Cause.CRASH, process)
@@ -122,6 +124,8 @@ class FailureDetector:
         local = [site.follower for site in sites if site.node == process.node]
         if not local:
             return None, False
+        if len(local) == len(sites):  # with one node, any follower will do, and its silence proves nothing
+            local = [local[int(machine.here.random() * len(local))]]
         others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
 
         async def observe(name: str) -> Progress:

@@ -18,8 +18,6 @@ from raylite.policies.system import database_of, primary_name
 
 STARTS_PER_NODE: Final = 2
 """Concurrent starts for each node. A node with more CPUs adds one start for each CPU."""
-_TURN_SECONDS: Final = limits.START_SECONDS / 2
-"""Longest time for which one start keeps others waiting."""
 
 
 class StartQueue:
@@ -57,7 +55,7 @@ class StartQueue:
 
         async def wait() -> None:
             with contextlib.suppress(Error):
-                await self._cluster.actor(Service, actor, seconds=_TURN_SECONDS).up()
+                await self._cluster.actor(Service, actor, seconds=limits.PROCESS_START_SECONDS).up()
             if self._starting.get(actor) is turn:
                 self.remove(actor)
 

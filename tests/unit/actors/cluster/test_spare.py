@@ -32,6 +32,18 @@ def mark(tmp_path: Path) -> Path:
     return tmp_path / "node" / "spare"
 
 
+@pytest.fixture(autouse=True)
+def quiet_machine(monkeypatch):
+    monkeypatch.setattr(os, "getloadavg", lambda: (0.0, 0.0, 0.0))
+
+
+def test_busy_machine_gets_no_spare_process(mark, monkeypatch):
+    monkeypatch.setattr(os, "getloadavg", lambda: (4.0 * os.cpu_count(), 0.0, 0.0))
+    tasks = Tasks()
+    asyncio.run(keep_spare(mark, tasks))
+    assert tasks.runs == 0
+
+
 def test_a_worker_that_was_started_for_the_task_leaves_another(mark: Path) -> None:
     tasks = Tasks(True)
     asyncio.run(keep_spare(mark, tasks))

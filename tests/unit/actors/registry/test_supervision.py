@@ -128,14 +128,14 @@ def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts
     world = World()
     world.cluster.there = there
     assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.PROCESS_START_SECONDS, abs=2)
+    assert world.seconds == pytest.approx(limits.PROCESS_START_SECONDS, abs=6)
 
 
 def test_primary_that_does_not_open_is_replaced_after_the_limit():
     world = World()
     world.cluster.state, world.cluster.cpu_share = "taking over", 1.0
     assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.START_SECONDS, abs=2)
+    assert world.seconds == pytest.approx(limits.START_SECONDS, abs=6)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, le
     world = World(leased=leased)
     vars(world.cluster).update(changes)
     failure = world.fail_registry()
-    assert (failure and world.seconds) == (None if seconds is None else pytest.approx(seconds, abs=2))
+    assert (failure and world.seconds) == (None if seconds is None else pytest.approx(seconds, rel=0.25, abs=3))
 
 
 # Nodes that come and go
