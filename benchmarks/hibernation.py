@@ -21,6 +21,7 @@ from rich.console import Console
 import raylite
 from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
+from raylite.policies.config import PLACEMENTS
 from raylite.policies.status import Overview
 from raylite.router.cli.cluster import descendants
 from raylite.router.client import api
@@ -112,7 +113,7 @@ def measure(folder: Path, databases: int, used: int, active: int, wakes: int) ->
     times = [background.run(first_query(number)) for number in random.sample(chosen, wakes)]
     ordered = sorted(times)
     console.print(
-        f"first query of a database that is asleep, {wakes} times: p50 {statistics.median(ordered):.2f} s, "
+        f"first query of a database that is asleep, {wakes} times: p50 {statistics.median(ordered):.3f} s, "
         f"p99 {ordered[min(wakes - 1, int(0.99 * wakes))]:.2f} s; load {os.getloadavg()[0]:.1f}"
     )
     return {
@@ -138,11 +139,12 @@ def main() -> None:
     parser.add_argument("--used", type=int, default=200, help="how many are used once")
     parser.add_argument("--active", type=int, default=50, help="how many are used at a time")
     parser.add_argument("--wakes", type=int, default=100)
+    parser.add_argument("--placement", choices=PLACEMENTS, default="dedicated")
     recorder = Recorder("hibernation", parser)
     chosen = recorder.arguments
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
-        raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS, placement="dedicated")
+        raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS, placement=chosen.placement)
         try:
             recorder.save(**measure(Path(folder), chosen.databases, chosen.used, chosen.active, chosen.wakes))
         finally:
