@@ -203,7 +203,9 @@ def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, le
     world = World(leased=leased)
     vars(world.cluster).update(changes)
     failure = world.fail_registry()
-    assert (failure and world.seconds) == (None if seconds is None else pytest.approx(seconds, rel=0.25, abs=3))
+    assert (failure and world.seconds) == (
+        None if seconds is None else pytest.approx(seconds, rel=0.25, abs=3)
+    )
 
 
 # Nodes that come and go
