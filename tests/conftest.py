@@ -10,6 +10,8 @@ from hypothesis import HealthCheck, settings
 # Ray reads this when it is imported.
 os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
 os.environ["RAY_USAGE_STATS_REPORT_URL"] = "disabled"
+# Under `uv run`, Ray would upload this repository and build an environment for it on every node of a test's cluster.
+os.environ["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] = "0"
 
 # A deadline per example measures the machine's other work; pytest's time limit bounds a test that hangs.
 settings.register_profile(
