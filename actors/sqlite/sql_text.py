@@ -93,7 +93,11 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
             if in_export and mark == EXPORT_START:
                 raise _truncated(name, first_line)
             in_export = mark == EXPORT_START
-        if size <= limits.SQL_BYTES and not sql.endswith(";") and (in_export or _is_cut_mark(sql)):
+        if (
+            size <= limits.SQL_BYTES
+            and not sql.endswith(";")
+            and (in_export or (not number and _is_cut_mark(sql)))
+        ):
             raise _truncated(name, first_line)
         _check_characters(sql, line, name)
         if size > limits.SQL_BYTES and size > (limit := _size_limit(sql)):
