@@ -99,6 +99,7 @@ def until(condition: Callable[[], object], seconds: float) -> None:
         time.sleep(0.5)  # Prometheus looks once a second
 
 
+@pytest.mark.timeout(400)  # its own waits may add up to more than the default
 def test_the_dashboard_has_answers_and_a_full_disk_an_alert(watched: tuple[Prometheus, SmallMount]) -> None:
     prometheus, disk = watched
     shop = raylite.connect("shop", create=True)
