@@ -272,7 +272,7 @@ def _form(number_format: str) -> _Shown:
 
 
 def _padded(number: int, number_format: str) -> str:
-    """Write a number in a format such as that of a postal code, 00000-0000."""
+    """Write a number in a digit pattern, such as 00000-0000 for a postal code."""
     pattern = number_format.replace("\\", "")
     digits = list(str(number).zfill(pattern.count("0")))
     text = "".join(digits.pop() if one == "0" else one for one in reversed(pattern))[::-1]
