@@ -30,8 +30,8 @@ from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.runtime import Runtime, own_region
+from raylite.router.execution.background import background
 
 ROUNDS = 5
 CALLS = 200

@@ -22,7 +22,7 @@ import raylite
 from benchmarks.__main__ import Raylite, cpu_seconds, one_round_ms
 from benchmarks.peers import ACCOUNTS, Once, Postgres, postgres, two_accounts
 from benchmarks.record import Recorder
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 CALL, TRANSACTION = "raylite, `db.call`", "raylite, `db.transaction()`"
 INTERACTIVE, PROCEDURE = "PostgreSQL, interactive", "PostgreSQL, stored procedure"

@@ -18,7 +18,7 @@ import raylite
 from benchmarks.record import Recorder
 from raylite.actors.cluster import handles
 from raylite.policies.status import ActorStatus
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 WRITE_SECONDS = 0.01
 BETWEEN_SECONDS = 3.0

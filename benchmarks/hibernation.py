@@ -25,7 +25,7 @@ from raylite.policies.config import PLACEMENTS
 from raylite.policies.status import Overview
 from raylite.router.cli.cluster import descendants
 from raylite.router.client import api
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 HIBERNATE_SECONDS = 5.0
 LIMIT_SECONDS = 600.0

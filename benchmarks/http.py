@@ -21,7 +21,7 @@ from benchmarks.__main__ import ROUNDS, Turns, in_turns, show_turns
 from benchmarks.peers import TEXT, Once, free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import Listen
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
 
 WORKERD = Path("tests/compat/clients/node_modules/@cloudflare/workerd-linux-64/bin/workerd")

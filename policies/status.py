@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.draining import DrainStatus
+from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.system import database_of
 
 BLOCKED: Final = "blocked"

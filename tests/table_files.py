@@ -4,11 +4,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from raylite.policies.table_load import Chunk
-from raylite.router.tables.batches import Encoder
-from raylite.router.tables.options import ReadOptions
-from raylite.router.tables.sources import Reading
-from raylite.router.tables.target import Target
+from raylite.policies.features.table_load import Chunk
+from raylite.router.features.files.tables.batches import Encoder
+from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.sources import Reading
+from raylite.router.features.files.tables.target import Target
 
 
 class Table(NamedTuple):

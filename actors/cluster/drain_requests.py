@@ -11,7 +11,7 @@ from typing import Any, Final
 import ray as _ray
 
 from raylite.actors.cluster import ray_private
-from raylite.policies.draining import NodeNames
+from raylite.policies.placement.draining import NodeNames
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 _PREFIX: Final = b"draining-node:"

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raylite.actors import machine
 from raylite.actors.follower.ownership import LOCK, OWNER, Owner
-from raylite.actors.machine import token_hex
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.policies import limits
 from raylite.policies.config import Config, changed_settings, checked_config

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
-from raylite.actors import log
 from raylite.actors.cluster import (
     compatibility,
     drain_requests,
@@ -43,29 +42,30 @@ from raylite.actors.cluster.ray_actors import (
 from raylite.actors.cluster.scheduling import on_held_nodes
 from raylite.actors.cluster.survey import followers_of
 from raylite.actors.core import messages as m
-from raylite.actors.executor import DaemonExecutor
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
+from raylite.actors.platform import log
+from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.ports.cluster import Survey, Whereabouts
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry import restarts
-from raylite.actors.registry.liveness import Failure, FailureDetector
-from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
-from raylite.actors.registry.routing import Routing
-from raylite.actors.registry.supervision import registry_failure
-from raylite.actors.registry_client import Registrar, RegistryClient
+from raylite.actors.registry.supervision import restarts
+from raylite.actors.registry.supervision.liveness import Failure, FailureDetector
+from raylite.actors.registry.supervision.supervisor import registry_failure
 from raylite.actors.replica.replica import Replica
-from raylite.actors.rpc import NOT_RUNNING, is_not_running, remote
-from raylite.actors.service import actor_in_words
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service.registry_client import Registrar, RegistryClient
+from raylite.actors.service.rpc import NOT_RUNNING, is_not_running, remote
+from raylite.actors.service.service import actor_in_words
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, OutcomeUnknown, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, GuestBookmarks
+from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import (
     NAMESPACE,
     REGISTRY,

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import ray as _ray
 from ray.exceptions import RayError
 
-from raylite.actors.executor import to_daemon_thread
+from raylite.actors.platform.executor import to_daemon_thread
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import NAMESPACE

@@ -11,7 +11,7 @@ from raylite.actors.cluster.locations import through_host
 from raylite.actors.host.uploads import FLUSHES_AT_ONCE
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import Call, is_not_running, remote
+from raylite.actors.service.rpc import Call, is_not_running, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import NOT_RUNNING, Call, is_not_running, remote
+from raylite.actors.service.rpc import NOT_RUNNING, Call, is_not_running, remote
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import GuestMissing, is_copy

@@ -27,8 +27,8 @@ from raylite.actors.cluster import (
     ray_private,
 )
 from raylite.actors.cluster.founding import DataDirectory, Holding
-from raylite.actors.registry.ports import Whereabouts
-from raylite.actors.service import node_directory
+from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.service.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members

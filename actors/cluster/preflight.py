@@ -11,7 +11,7 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import nodes
-from raylite.actors.service import node_directory
+from raylite.actors.service.service import node_directory
 from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream import ports
 from raylite.policies.port_range import PORTS_TO_START, parse_port_range

@@ -18,7 +18,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.rebuild import begin_again, rebuilt_of
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.machine import boottime, token_hex
+from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, NotAllowed
 from raylite.policies.system import RECORD_VERSION, SystemRecord

@@ -10,7 +10,7 @@ import msgspec
 from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
-from raylite.actors.executor import DaemonExecutor
+from raylite.actors.platform.executor import DaemonExecutor
 from raylite.policies.restarts import Restart, recent, with_restart
 
 _KEY: Final = b"restarts"

@@ -22,8 +22,8 @@ import cloudpickle
 import ray as _ray
 from ray.exceptions import ActorAlreadyExistsError, RayError
 
-from raylite.actors import log, machine
 from raylite.actors.cluster import job_environment, ray_private
+from raylite.actors.platform import log, machine
 from raylite.policies.backoff import Backoff
 from raylite.policies.restarts import Cause, cause_of_death
 from raylite.policies.system import NAMESPACE

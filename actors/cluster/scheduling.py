@@ -8,7 +8,7 @@ from typing import Any
 
 from raylite.actors.cluster import nodes
 from raylite.policies.errors import Unreachable
-from raylite.policies.storage_nodes import node_choices, serving_nodes
+from raylite.policies.placement.storage_nodes import node_choices, serving_nodes
 from raylite.policies.system import STORAGE_LABEL, Node, Site, Suitability
 
 

@@ -14,11 +14,11 @@ import msgspec
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.cluster.scheduling import no_usable_node
-from raylite.actors.registry.ports import Survey
+from raylite.actors.ports.cluster import Survey
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
-from raylite.policies.placement import place_followers
-from raylite.policies.storage_nodes import (
+from raylite.policies.placement.followers import place_followers
+from raylite.policies.placement.storage_nodes import (
     FULL_GROWTH,
     HELD_NODES,
     NO_GOAL,

@@ -34,14 +34,14 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
-from raylite.actors.service import node_directory
+from raylite.actors.service.service import node_directory
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
 from raylite.policies.config import checked_config, extra_takeover_seconds
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.head import RECONNECT_VARIABLE
-from raylite.policies.placement import choose_followers
+from raylite.policies.placement.followers import choose_followers
 from raylite.policies.quorum import Member, Members, majority
 from raylite.policies.rebuilt import Recovery
 from raylite.policies.regions import Regions

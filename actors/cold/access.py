@@ -8,10 +8,10 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Final, TypeVar
 
-from raylite.actors import machine
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import MARKER_SECONDS, connect
 from raylite.actors.cold.fenced_store import FencedStore, StoreFencedError
+from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
 from raylite.policies.system import Settings
 

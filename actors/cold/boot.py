@@ -9,7 +9,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.policies.bookmark import Bookmark

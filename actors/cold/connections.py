@@ -10,7 +10,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.object_store import TimedStore
 from raylite.actors.cold.store import Store
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import Error
 
 MARKER_SECONDS: Final = 5.0

@@ -20,11 +20,11 @@ from typing import Final, TypeVar
 
 from obstore.store import LocalStore
 
-from raylite.actors import machine
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translated
 from raylite.actors.cold.store import Object, Store
-from raylite.actors.machine import token_hex, wall
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import token_hex, wall
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
 

@@ -24,8 +24,8 @@ from obstore.store import from_url
 
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.store import Object, Store
-from raylite.actors.executor import DaemonExecutor
-from raylite.actors.machine import describe_cause, token_hex
+from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.machine import describe_cause, token_hex
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.policies.limits import (
@@ -41,7 +41,7 @@ if TYPE_CHECKING:  # names that obstore has for checkers only
 import threading
 from typing import Generic
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies.limits import COLD_HANGING_CALLS
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from typing import Final
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
-from raylite.actors.machine import token_hex
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import Snapshot

@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from raylite.actors import machine
-from raylite.actors.executor import DaemonExecutor
-from raylite.actors.lane import Lane
+from raylite.actors.platform import machine
+from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.lane import Lane
 
 _UPLOADS: Final = DaemonExecutor(16, "cold-upload")
 _RESTORES: Final = DaemonExecutor(8, "cold-restore")

@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raylite.actors import machine
 from raylite.actors.cold.archive import Archive, Plan
 from raylite.actors.cold.chain import Step
 from raylite.actors.cold.manifest import State, Tail
@@ -21,9 +20,10 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import Running
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_chunk
+from raylite.actors.core.chunk import Piece, decode_header, decode_pages, describe, notes_of, runs
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.log_index import note_epoch
-from raylite.actors.core.piece import Piece, decode_header, decode_pages, describe, notes_of, runs
+from raylite.actors.platform import machine
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 
 _SPREAD_SECONDS: Final = 30.0
 """Databases that open together spread their overdue work over this time."""

@@ -15,7 +15,7 @@ import msgspec
 
 from raylite.actors.cold.codec import CHECK_BYTES, check, pack, seal, unpack, unseal
 from raylite.actors.cold.names import SegmentName, is_id
-from raylite.actors.core.piece import check_version, decode_header, describe
+from raylite.actors.core.chunk import check_version, decode_header, describe
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_BLOCK_BYTES, COLD_OBJECT_BYTES

@@ -16,7 +16,7 @@ from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment import Contents
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.upload_schedule import Cut, Look, Uploading, UploadState
-from raylite.actors.core.piece import decode_header, describe_all
+from raylite.actors.core.chunk import decode_header, describe_all
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import COLD_LACKED

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import Piece
 from raylite.actors.core.progress import Peer, State
 from raylite.actors.core.quorum import Confirmation
 from raylite.actors.core.sending import Ship, Shipping

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from raylite.actors.core.piece import VERSION, Header, Kind, Pages, Piece, encode, encode_members
+from raylite.actors.core.chunk import VERSION, Header, Kind, Pages, Piece, encode, encode_members
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.limits import CLOCK_SECONDS, PIECE_BYTES
 from raylite.policies.quorum import Members

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece, check_end, describe_all
 from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import Store, StoreDropped, StoreGaveUp, StorePromise
 from raylite.actors.core.log_index import Location, LogIndex
-from raylite.actors.core.piece import Piece, check_end, describe_all
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Corrupt

@@ -15,7 +15,7 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import CatchingUp, Fetch, Forward, Rebase
-from raylite.actors.core.piece import Piece
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.progress import Peer, State, peer_of
 from raylite.actors.core.quorum import Confirmation, Voters
 from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds, Ship, Shipping

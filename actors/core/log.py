@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.log_effects import (
     Store,
     StoreBase,
@@ -17,7 +18,6 @@ from raylite.actors.core.log_effects import (
     StorePiece,
 )
 from raylite.actors.core.log_index import Base, LogIndex
-from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members

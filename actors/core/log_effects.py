@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 

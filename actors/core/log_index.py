@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from raylite.actors.core.piece import Kind, Piece
+from raylite.actors.core.chunk import Kind, Piece
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt

@@ -20,11 +20,11 @@ import msgspec
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.gate import Queries, Respond, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
 from raylite.actors.core.on_demand import OnDemandLeader
-from raylite.actors.core.piece import Piece
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds
 from raylite.policies.bookmark import Bookmark

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece, check_end, count_same, describe_all
 from raylite.actors.core.history import History
-from raylite.actors.core.piece import Piece, check_end, count_same, describe_all
 from raylite.policies.bookmark import Bookmark
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from raylite.actors.core.piece import Piece
+from raylite.actors.core.chunk import Piece
 from raylite.policies.bookmark import Bookmark
 
 

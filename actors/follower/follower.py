@@ -10,7 +10,6 @@ import os
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from raylite.actors import log, progress, threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import forget
 from raylite.actors.cold.prefetch import prefetch
@@ -20,8 +19,9 @@ from raylite.actors.core.history import History
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import StoredLogs
 from raylite.actors.follower.ownership import Owner
-from raylite.actors.machine import boottime
-from raylite.actors.service import Service, Surroundings
+from raylite.actors.platform import log, progress, threads
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.service import Service, Surroundings
 from raylite.actors.storage.directory import Leftovers, remove_copies
 from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning

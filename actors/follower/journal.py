@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from raylite.actors import machine
 from raylite.actors.core.log import HeldLog, Part
 from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
@@ -34,7 +33,8 @@ from raylite.actors.follower.records import (
 from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
 from raylite.actors.follower.segment import FIRST, Header, OpenSegment
 from raylite.actors.follower.state import Recovered
-from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.storage.files import Files, RealFiles
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull

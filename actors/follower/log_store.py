@@ -15,7 +15,6 @@ from typing import cast
 
 import msgspec
 
-from raylite.actors import threads
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
@@ -26,8 +25,9 @@ from raylite.actors.follower.checkpoint import Entries
 from raylite.actors.follower.journal import SMALL_BYTES, Journal
 from raylite.actors.follower.pins import Pins
 from raylite.actors.follower.records import HEAD_BYTES, PLACE_BYTES, Record, StoreJoined
-from raylite.actors.machine import boottime, token_hex, wall_us
-from raylite.actors.service import Hold
+from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime, token_hex, wall_us
+from raylite.actors.service.service import Hold
 from raylite.actors.stream.codec import Payload, to_failure
 from raylite.actors.stream.connection import Cork, Later
 from raylite.policies import limits

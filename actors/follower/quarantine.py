@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raylite.actors import log
 from raylite.actors.follower import checkpoint, segment
+from raylite.actors.platform import log
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.policies import limits
 

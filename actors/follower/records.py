@@ -22,6 +22,7 @@ import zlib
 
 import msgspec
 
+from raylite.actors.core.chunk import check_version, decode_members, encode_members
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreConfirmed,
@@ -33,7 +34,6 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Base, Location
-from raylite.actors.core.piece import check_version, decode_members, encode_members
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.versions import check_stored, unknown_format

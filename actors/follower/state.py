@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raylite.actors.core.chunk import describe
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -14,7 +15,6 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Location, LogIndex
-from raylite.actors.core.piece import describe
 from raylite.actors.follower.checkpoint import Awaited, Kept
 from raylite.actors.follower.records import (
     PLACE_BYTES,

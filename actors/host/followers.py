@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from raylite.actors.core import messages as m
-from raylite.actors.links import Link
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
-from raylite.actors.primary.relay import Relay
-from raylite.actors.service import Service, answers_nothing
+from raylite.actors.primary.replicator import Relay
+from raylite.actors.service.links import Link
+from raylite.actors.service.service import Service, answers_nothing
 from raylite.policies import limits
 from raylite.policies.errors import Error
 

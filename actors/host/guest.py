@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry_client import Registrar
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service import Hosting, Surroundings
+from raylite.actors.service.registry_client import Registrar
+from raylite.actors.service.service import Hosting, Surroundings
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig

@@ -12,10 +12,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raylite.actors import log, machine
 from raylite.actors.host.guest import Copy, Guest, GuestState
-from raylite.actors.machine import boottime
-from raylite.actors.service import Hosting
+from raylite.actors.platform import log, machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.service import Hosting
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable

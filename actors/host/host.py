@@ -10,15 +10,15 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import machine, threads
 from raylite.actors.host.followers import FollowerWatch
 from raylite.actors.host.guests import Guests
 from raylite.actors.host.load import Load, Positions
 from raylite.actors.host.monitor import Monitor
 from raylite.actors.host.uploads import flush_all
+from raylite.actors.platform import machine, threads
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service import Hosting, Service, Surroundings
-from raylite.actors.sqlite.shared import SharedSqlite
+from raylite.actors.scheduler.resources import SharedSqlite
+from raylite.actors.service.service import Hosting, Service, Surroundings
 from raylite.policies import limits
 from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
 from raylite.policies.status import ActorStatus, UnderWay

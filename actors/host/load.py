@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Final
 
 from raylite.actors.host.guest import Copy
-from raylite.actors.machine import boottime, token_hex
+from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
 

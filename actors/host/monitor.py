@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import log
 from raylite.actors.host.guest import Copy
+from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors import machine, threads
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import Access, Worker, as_problem
 from raylite.actors.cold.archive import Archive, Held
@@ -21,7 +20,8 @@ from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.schedule import start_delay
 from raylite.actors.cold.snapshot import FilePages, Run
 from raylite.actors.cold.uploader import Uploader
-from raylite.actors.machine import boottime, wall
+from raylite.actors.platform import machine, threads
+from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.storage.directory import scratch_folder
 from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.policies import limits

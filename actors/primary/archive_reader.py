@@ -8,15 +8,15 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
-from raylite.actors import threads
 from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import Access, Worker
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.past import Past, copied, verify
-from raylite.actors.machine import boottime, wall
-from raylite.actors.sqlite.cursors import Cursor
+from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime, wall
+from raylite.actors.scheduler.cursors import Cursor
+from raylite.actors.scheduler.past_read import read_past
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.past_read import read_past
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import scratch_folder
 from raylite.actors.storage.files import RealFiles

@@ -14,23 +14,23 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import machine, threads
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import Access, Worker, as_problem
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
-from raylite.actors.machine import boottime, wall_us
+from raylite.actors.features.files.transfers import Taken
+from raylite.actors.platform import machine, threads
+from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archive_maintenance import Maintenance
 from raylite.actors.primary.archive_reader import ArchiveReader, scratch
-from raylite.actors.primary.confirmed_log import ConfirmedLog
-from raylite.actors.sqlite.cursors import Cursor
+from raylite.actors.primary.committed_log import ConfirmedLog
+from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.actors.transfers import Taken
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark

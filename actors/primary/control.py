@@ -9,9 +9,9 @@ from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PastMethods
-from raylite.actors.primary.relay import Relay
+from raylite.actors.primary.replicator import Relay
 from raylite.actors.primary.resolution import Resolution
-from raylite.actors.service import Service
+from raylite.actors.service.service import Service
 from raylite.policies.errors import NotPrimary
 from raylite.policies.status import Verified
 from raylite.policies.system import PrimaryConfig

@@ -9,32 +9,31 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.calls.pool import FunctionPool
 from raylite.actors.core.gate import Waiting
-from raylite.actors.idle_timer import IdleTimer
-from raylite.actors.machine import boottime
+from raylite.actors.features.calls.admission import admitted, with_output
+from raylite.actors.features.calls.pool import FunctionPool
+from raylite.actors.features.calls.run import CallSite
+from raylite.actors.features.vectors.indexing import VectorIndexing
+from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.call_admission import admitted, with_output
-from raylite.actors.primary.call_run import CallSite
-from raylite.actors.primary.checkpointer import Checkpointer
-from raylite.actors.primary.file import PrimaryFile, Ran
-from raylite.actors.primary.hand_over import HandOver
-from raylite.actors.primary.relay import Relay
-from raylite.actors.primary.transactions import Transactions
-from raylite.actors.primary.vector_indexing import VectorIndexing
-from raylite.actors.primary.write_request import FileJob, WriteRequest
-from raylite.actors.primary.writer import Writer
-from raylite.actors.service import Service
-from raylite.actors.sqlite.cursors import Cursors
+from raylite.actors.primary.replicator import Relay
+from raylite.actors.scheduler.cursors import Cursors
+from raylite.actors.scheduler.job import wait_until
+from raylite.actors.scheduler.read_pool import Counters, ReadPool
+from raylite.actors.scheduler.request import Request, RequestState, Transition
+from raylite.actors.scheduler.workers import Workers
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.service.service import Service
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.job import wait_until
-from raylite.actors.sqlite.read_pool import Counters, ReadPool
-from raylite.actors.sqlite.request import Request, RequestState, Transition
-from raylite.actors.sqlite.workers import Workers
 from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.writer.checkpointer import Checkpointer
+from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.request import FileJob, WriteRequest
+from raylite.actors.writer.transactions import Transactions
+from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.calls import Call
 from raylite.policies.errors import (
     Cancelled,
     Corrupt,
@@ -45,6 +44,7 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
+from raylite.policies.features.calls import Call
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 

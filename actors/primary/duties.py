@@ -6,12 +6,12 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from raylite.actors.machine import wall
-from raylite.actors.primary.drill import Drill
+from raylite.actors.platform.machine import wall
 from raylite.actors.primary.members import Rejoining, Replacing
-from raylite.actors.primary.relay import Relay
-from raylite.actors.registry_client import Registrar
-from raylite.actors.service import Service
+from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.restore_check import Drill
+from raylite.actors.service.registry_client import Registrar
+from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Members
 from raylite.policies.status import Verified

@@ -9,10 +9,10 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors import log
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.core.takeover import Takeover
-from raylite.actors.service import Service
+from raylite.actors.platform import log
+from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Record
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

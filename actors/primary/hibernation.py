@@ -7,12 +7,12 @@ import contextlib
 from functools import partial
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.idle_timer import IdleTimer
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.primary.writer import Writer
-from raylite.actors.registry_client import Registrar
-from raylite.actors.service import Service
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.service.registry_client import Registrar
+from raylite.actors.service.service import Service
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Unreachable

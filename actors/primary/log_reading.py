@@ -9,9 +9,9 @@ from itertools import takewhile
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.piece import describe_all
+from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.links import Link
+from raylite.actors.service.links import Link
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

@@ -17,9 +17,9 @@ from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import Phase
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.takeover import Takeover
-from raylite.actors.machine import boottime
-from raylite.actors.primary.relay import Relay
-from raylite.actors.registry_client import Registrar
+from raylite.actors.platform.machine import boottime
+from raylite.actors.primary.replicator import Relay
+from raylite.actors.service.registry_client import Registrar
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable

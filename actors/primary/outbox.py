@@ -6,13 +6,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from raylite.actors import threads
+from raylite.actors.core.chunk import describe
 from raylite.actors.core.entry_writer import Made, Span
-from raylite.actors.core.piece import describe
 from raylite.actors.core.sending import Ship
 from raylite.actors.core.window import Window
-from raylite.actors.executor import DaemonExecutor
-from raylite.actors.service import Hold
+from raylite.actors.platform import threads
+from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.service.service import Hold
 from raylite.policies.errors import Corrupt
 
 _readers = DaemonExecutor(2, "pieces")

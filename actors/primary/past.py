@@ -8,18 +8,18 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from pathlib import Path
 
-from raylite.actors import threads
 from raylite.actors.cold.fork import fork_base
-from raylite.actors.machine import token_hex
+from raylite.actors.features.files.imports import take
+from raylite.actors.features.files.transfers import Taken
+from raylite.actors.platform import threads
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.imports import take
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.replacement import Replacement
-from raylite.actors.sqlite.cursors import Cursor
+from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.generation import Generation
-from raylite.actors.transfers import Taken
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork

@@ -13,35 +13,35 @@ from raylite.actors.core.entry_writer import EntryWriter, Made
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
-from raylite.actors.idle_timer import IdleTimer
-from raylite.actors.machine import boottime, wall_us
+from raylite.actors.features.files.imports import PrimaryTransfers
+from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.platform.machine import boottime, wall_us
+from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
 from raylite.actors.primary.control import ControlMethods
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.duties import Duties
-from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.hibernation import RestartTimer, ask_for_rest, checkpoint, is_settled
-from raylite.actors.primary.imports import PrimaryTransfers
 from raylite.actors.primary.members import Finding
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PrimaryPast
-from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.replay import advance_by, bring_up
+from raylite.actors.primary.replicator import Relay
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
-from raylite.actors.primary.writer import Writer
-from raylite.actors.registry_client import Registrar
-from raylite.actors.service import Hosting, Surroundings
-from raylite.actors.shutdown import Shutdown
-from raylite.actors.sqlite.cursors import Cursors
-from raylite.actors.sqlite.workers import Workers
+from raylite.actors.scheduler.cursors import Cursors
+from raylite.actors.scheduler.workers import Workers
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.service.registry_client import Registrar
+from raylite.actors.service.service import Hosting, Surroundings
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
-from raylite.actors.watchers import Watchers
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.cursor import CursorRequest
@@ -51,11 +51,11 @@ from raylite.policies.errors import (
     NotPrimary,
     Unreachable,
 )
+from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
-from raylite.policies.transfer import TransferRequest
 
 
 class Primary(ControlMethods):

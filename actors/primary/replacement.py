@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from raylite.actors.primary.file import PrimaryFile, Ran
-from raylite.actors.sqlite.load import opened
+from raylite.actors.features.files.load import opened
+from raylite.actors.writer.file import PrimaryFile, Ran
 from raylite.policies.errors import (
     Error,
     Interrupted,

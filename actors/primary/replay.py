@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from raylite.actors import threads
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import Access
 from raylite.actors.cold.boot import advance, advance_to
 from raylite.actors.core import messages as m
+from raylite.actors.platform import threads
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.policies.bookmark import Bookmark

@@ -8,16 +8,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from raylite.actors import log, threads
 from raylite.actors.core import messages as m
-from raylite.actors.machine import token_hex
+from raylite.actors.features.files.transfers import Taken
+from raylite.actors.platform import log, threads
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.relay import Relay
 from raylite.actors.primary.replay import advance_by, bring_up
-from raylite.actors.service import Service
+from raylite.actors.primary.replicator import Relay
+from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import RealFiles, full_as_error
-from raylite.actors.transfers import Taken
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, NotPrimary, Unreachable

@@ -7,15 +7,15 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raylite.actors import machine, threads
 from raylite.actors.cold.access import as_problem
 from raylite.actors.core.on_demand import GUEST_BOUNDS
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.sending import DEFAULT_BOUNDS
-from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.sqlite.workers import Workers
+from raylite.actors.platform import machine, threads
+from raylite.actors.scheduler.workers import Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
+from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import PrimaryConfig

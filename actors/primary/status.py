@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.policies.quorum import majority
 from raylite.policies.status import BLOCKED, ActorStatus, Work
 

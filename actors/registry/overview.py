@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.audit import FollowerAudit, followers_of, lacking
-from raylite.actors.registry.databases import Databases
-from raylite.actors.registry.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, lacking
+from raylite.actors.registry.supervision.followers import FollowerCalls, Surveyor
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unavailable
-from raylite.policies.placement import crowded, tolerated_nodes
+from raylite.policies.placement.followers import crowded, tolerated_nodes
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.status import Overview

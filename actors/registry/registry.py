@@ -13,41 +13,40 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.machine import boottime, token_hex, wall_us
-from raylite.actors.registry.audit import FollowerAudit, followers_of
-from raylite.actors.registry.awake import primary_config
-from raylite.actors.registry.balancer import Balancer
-from raylite.actors.registry.catalogue import Catalogue
-from raylite.actors.registry.catalogue_primary import CataloguePrimary, PrimaryMethods
-from raylite.actors.registry.databases import Databases
-from raylite.actors.registry.deletion import Deletion
-from raylite.actors.registry.draining import Drains
-from raylite.actors.registry.evacuation import Evacuation
-from raylite.actors.registry.followers import Enlistment, FollowerCalls, Surveyor
-from raylite.actors.registry.hibernation import Hibernation
-from raylite.actors.registry.host_supervisor import HostSupervisor
-from raylite.actors.registry.hosts import Hosts
-from raylite.actors.registry.liveness import FailureDetector
-from raylite.actors.registry.membership import Membership
-from raylite.actors.registry.moves import Moves
+from raylite.actors.platform.machine import boottime, token_hex, wall_us
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.awake import primary_config
+from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.primary import CataloguePrimary, PrimaryMethods
+from raylite.actors.registry.catalogue.tokens import TokenBook, TokenMethods
+from raylite.actors.registry.draining.draining import Drains
+from raylite.actors.registry.draining.evacuation import Evacuation
+from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.lifecycle.deletion import Deletion
+from raylite.actors.registry.lifecycle.hibernation import Hibernation
+from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
+from raylite.actors.registry.lifecycle.waking import Waking
 from raylite.actors.registry.overview import Overviews
-from raylite.actors.registry.ports import Cluster
-from raylite.actors.registry.publication import Publication
-from raylite.actors.registry.rebuilding import Rebuilding
-from raylite.actors.registry.reconciler import Reconciler
-from raylite.actors.registry.removal import ColdRemoval, Removal
-from raylite.actors.registry.reports import FailureReports
-from raylite.actors.registry.retirement import Retirement
-from raylite.actors.registry.supervision import Supervision
-from raylite.actors.registry.tokens import TokenBook, TokenMethods
+from raylite.actors.registry.placement.balancer import Balancer
+from raylite.actors.registry.placement.host_supervisor import HostSupervisor
+from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.moves import Moves
+from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
+from raylite.actors.registry.repair.membership import Membership
+from raylite.actors.registry.repair.reports import FailureReports
+from raylite.actors.registry.supervision.followers import Enlistment, FollowerCalls, Surveyor
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.registry.supervision.rebuilding import Rebuilding
+from raylite.actors.registry.supervision.supervisor import Supervision
 from raylite.actors.registry.upkeep import Upkeep
-from raylite.actors.registry.versions import Versions
-from raylite.actors.registry.waking import Waking
-from raylite.actors.service import Surroundings
+from raylite.actors.service.service import Surroundings
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
 from raylite.policies.config import extra_takeover_seconds
-from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -60,10 +59,11 @@ from raylite.policies.errors import (
 )
 from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.names import database_name
-from raylite.policies.placement import crowded, primary_region
+from raylite.policies.placement.draining import DrainStatus
+from raylite.policies.placement.followers import crowded, primary_region
+from raylite.policies.placement.replication import Replication
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
-from raylite.policies.replication import Replication
 from raylite.policies.status import Overview
 from raylite.policies.system import (
     REGISTRY_DATABASE,

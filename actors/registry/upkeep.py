@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 
-from raylite.actors.registry.databases import Databases
-from raylite.actors.registry.followers import Surveyor
-from raylite.actors.registry.publication import Publication
-from raylite.actors.registry.reconciler import Reconciler, with_regions
-from raylite.actors.registry.removal import Removal
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.lifecycle.removal import Removal
+from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.reconciler import Reconciler, with_regions
+from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 

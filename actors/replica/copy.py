@@ -13,17 +13,17 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors import machine, threads
 from raylite.actors.cold.boot import advance, advance_to, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
-from raylite.actors.machine import boottime, wall_us
+from raylite.actors.platform import machine, threads
+from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
+from raylite.actors.scheduler.job import wait_until
+from raylite.actors.scheduler.read_pool import Counters, ReadPool, Sink
+from raylite.actors.scheduler.workers import JobQueue, Workers
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.job import wait_until
-from raylite.actors.sqlite.read_pool import Counters, ReadPool, Sink
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
-from raylite.actors.sqlite.workers import JobQueue, Workers
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits

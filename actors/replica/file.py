@@ -22,10 +22,10 @@ from typing import IO, Final
 import apsw
 import msgspec
 
-from raylite.actors import machine
-from raylite.actors.core.piece import Header, Pages, Piece, decode_pages
-from raylite.actors.machine import boottime
-from raylite.actors.replica.near import Marks
+from raylite.actors.core.chunk import Header, Pages, Piece, decode_pages
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.replica.in_process import Marks
 from raylite.actors.replica.wal_appender import Mark, WalAppender, Written
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection

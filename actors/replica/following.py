@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.links import Link
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.copy import Change, ReplicaCopy, Shown
-from raylite.actors.service import Service
+from raylite.actors.service.links import Link
+from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Answering, Connection
 from raylite.policies import limits

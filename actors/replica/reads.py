@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raylite.actors.scheduler.read_pool import Found, ReadPool
+from raylite.actors.scheduler.request import Request, Transition
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.read_pool import Found, ReadPool
-from raylite.actors.sqlite.request import Request, Transition
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 

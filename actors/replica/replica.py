@@ -11,31 +11,31 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors import threads
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.past import Past
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import History
-from raylite.actors.idle_timer import IdleTimer
-from raylite.actors.machine import boottime, wall
+from raylite.actors.features.files.transfers import Exports, Taken
+from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime, wall
+from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
-from raylite.actors.service import Hosting, Service, Surroundings
-from raylite.actors.shutdown import Shutdown
-from raylite.actors.sqlite.cursors import Cursor, Cursors
+from raylite.actors.scheduler.cursors import Cursor, Cursors
+from raylite.actors.scheduler.past_read import read_past
+from raylite.actors.scheduler.read_pool import Found
+from raylite.actors.scheduler.request import Request
+from raylite.actors.scheduler.workers import Workers
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.service.service import Hosting, Service, Surroundings
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.past_read import read_past
-from raylite.actors.sqlite.read_pool import Found
-from raylite.actors.sqlite.request import Request
-from raylite.actors.sqlite.workers import Workers
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.transfers import Exports, Taken
-from raylite.actors.watchers import Watchers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.cursor import CursorRequest
@@ -48,11 +48,11 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
+from raylite.policies.features.transfer import CloseTransfer, OpenExport, ReadExport
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.read_counts import ReadCounts
 from raylite.policies.status import ActorStatus, CopyCheck
 from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
-from raylite.policies.transfer import CloseTransfer, OpenExport, ReadExport
 
 
 class Replica(Service):

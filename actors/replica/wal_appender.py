@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.replica.wal_index import IndexHeader, WalIndex
 from raylite.actors.storage.files import Medium
 from raylite.actors.storage.wal_format import (

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.storage.files import Medium, full_or
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_order
 from raylite.policies.errors import Corrupt

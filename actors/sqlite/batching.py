@@ -10,7 +10,7 @@ from typing import Protocol
 import apsw
 import msgspec
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.errors import translate

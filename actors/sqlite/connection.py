@@ -9,7 +9,7 @@ from typing import Final
 import apsw
 from apsw import sqlite_extra
 
-from raylite.actors.sqlite import vec1
+from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 

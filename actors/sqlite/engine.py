@@ -54,8 +54,8 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.policies.sql_tokens import quoted
-from raylite.policies.validation import check, is_small
+from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.validation import check, is_small
 
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
 """Errors that a replica forwards, because they may be due to its stale or read-only copy."""

@@ -10,6 +10,8 @@ from typing import Final, Self
 
 import apsw
 
+from raylite.actors.features.vectors.functions import VectorFunctions
+from raylite.actors.scheduler.memory import HostMemory, Meter
 from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.batching import Batcher
@@ -26,11 +28,9 @@ from raylite.actors.sqlite.digest import digest
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import InternalSql
-from raylite.actors.sqlite.memory import HostMemory, Meter
 from raylite.actors.sqlite.point_statements import PointStatements
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.trace import Tracer
-from raylite.actors.sqlite.vector_functions import VectorFunctions
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (

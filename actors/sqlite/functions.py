@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import apsw
 
-from raylite.actors.machine import token_hex, wall
+from raylite.actors.platform.machine import token_hex, wall
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.policies import limits
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import apsw
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import (
     DEFAULTS,

@@ -17,7 +17,7 @@ from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
 from raylite.policies import limits
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Statement
-from raylite.policies.validation import is_small
+from raylite.policies.sql.validation import is_small
 
 _UNBOUNDED_OPCODE: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"

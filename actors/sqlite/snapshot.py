@@ -10,7 +10,7 @@ from typing import Final
 
 import apsw
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate

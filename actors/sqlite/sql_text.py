@@ -12,7 +12,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
-from raylite.policies.sql_tokens import GAP, TokenKind, first_word, is_empty, statement_end, tokens_of
+from raylite.policies.sql.tokens import GAP, TokenKind, first_word, is_empty, statement_end, tokens_of
 
 EXPORT_START: Final = "/* raylite export: incomplete without its end mark */"
 EXPORT_END: Final = "/* end of raylite export */"

@@ -15,7 +15,8 @@ from typing import Final, cast
 import apsw
 import msgspec
 
-from raylite.actors.machine import boottime
+from raylite.actors.features.vectors.functions import VectorFunctions
+from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     Authorizer,
@@ -33,13 +34,12 @@ from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.row_estimates import reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.actors.sqlite.vector_functions import VectorFunctions
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
 from raylite.policies.query import Mode, Statement, Value
-from raylite.policies.sql_tokens import is_empty
-from raylite.policies.validation import is_small
+from raylite.policies.sql.tokens import is_empty
+from raylite.policies.sql.validation import is_small
 
 _PROGRESS_STEPS: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.policies.query import Value
-from raylite.policies.sql_tokens import main_keyword, trimmed
+from raylite.policies.sql.tokens import main_keyword, trimmed
 
 Decode = Callable[[bytes], str]
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from raylite.policies.errors import NotAllowed
-from raylite.policies.sql_tokens import TokenKind, first_word, tokens, unquoted
-from raylite.policies.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, is_internal
+from raylite.policies.features.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, is_internal
+from raylite.policies.sql.tokens import TokenKind, first_word, tokens, unquoted
 
 USE_VECTOR_API: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
 _VEC1_TABLE: Final = re.compile(rf"{PREFIX}\d+")

@@ -14,9 +14,9 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors import machine, threads
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.machine import token_hex
+from raylite.actors.platform import machine, threads
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_or, write_all
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -24,7 +24,7 @@ from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 
 DATABASE: Final = "database"
 MARKS: Final = "marks"
-"""What a replica tells readers on its node: see `actors/replica/near.py`."""
+"""What a replica tells readers on its node: see `actors/replica/in_process.py`."""
 _SCRATCH: Final = "scratch-"
 _LOCK: Final = "lock"
 _RECORD: Final = "record"

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from raylite.actors import machine
-from raylite.actors.machine import describe_cause
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import describe_cause
 from raylite.policies.errors import StorageFull
 
 _LOCK_RETRY_SECONDS = 0.02

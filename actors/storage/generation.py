@@ -26,8 +26,8 @@ from typing import Final, Self
 
 import msgspec
 
+from raylite.actors.core.chunk import decode_pages, describe, notes_of
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.core.piece import decode_pages, describe, notes_of
 from raylite.actors.storage.directory import DATABASE, Directory, Record, dismiss_readers, remove_generation
 from raylite.actors.storage.files import full_or, write_all
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.machine import describe_cause, token_hex
+from raylite.actors.platform.machine import describe_cause, token_hex
 from raylite.actors.storage.files import full_or, write_all
 from raylite.policies.errors import Error, StorageFull, Unreachable
 

@@ -6,8 +6,8 @@ import contextlib
 import os
 import socket
 
-from raylite.actors import machine
-from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
     HEADER,
     REPLY,

@@ -16,10 +16,10 @@ import msgspec
 from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.core.messages import RelayMessage
 from raylite.policies import errors
-from raylite.policies.calls import Call, CallFailure
 from raylite.policies.errors import Error, ParameterError
+from raylite.policies.features.calls import Call, CallFailure
+from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Mode, Query, check_values
-from raylite.policies.transfer import OpenExport, RunImport, TransferReply, TransferRequest
 
 Payload = RelayMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
 

@@ -22,7 +22,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
     EMPTY,
     GOAWAY,

@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raylite.actors import machine
-from raylite.actors.machine import token_hex
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import token_hex
 from raylite.actors.stream.codec import HELLO, PROOF, REFUSAL, WELCOME, Frame, Violation, append_frame
 from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL

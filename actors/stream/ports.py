@@ -6,8 +6,8 @@ import errno
 import socket
 from contextlib import ExitStack
 
-from raylite.actors import machine
-from raylite.actors.machine import describe_cause
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import describe_cause
 from raylite.policies.errors import Unreachable
 
 _ADVICE = "Free some of these ports, or restart raylite with another range: `--set actor_ports=FIRST-LAST`."

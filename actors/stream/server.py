@@ -17,8 +17,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Generic, TypeVar, cast
 
-from raylite.actors import machine
-from raylite.actors.machine import describe_cause
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import describe_cause
 from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
 from raylite.actors.stream.group import ConnectionGroup, Party

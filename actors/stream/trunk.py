@@ -12,7 +12,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
 from raylite.actors.stream.channel import Channel
 from raylite.actors.stream.codec import PING, PONG, Frames, Violation

@@ -35,7 +35,7 @@ from benchmarks.tenants.fleet import (
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.router.client.admin import statuses_of
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
 FEW = 100

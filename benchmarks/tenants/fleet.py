@@ -13,7 +13,7 @@ from typing import TypeVar
 import raylite
 from raylite.actors.cluster import handles
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import remote
+from raylite.actors.service.rpc import remote
 from raylite.policies.system import REGISTRY
 from raylite.router.cli.cluster import descendants
 

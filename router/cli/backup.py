@@ -18,7 +18,7 @@ from raylite.actors.cold.copying import Proven, copy, prove
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.primary.primary import Primary
-from raylite.actors.rpc import Call, remote
+from raylite.actors.service.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
@@ -26,9 +26,9 @@ from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retenti
 from raylite.router.cli import cluster
 from raylite.router.cli.progress import moving
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.moments import as_text
-from raylite.router.transfer.moving import Step
+from raylite.router.execution.background import background
+from raylite.router.features.files.transfer.moving import Step
 
 _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
 """Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""

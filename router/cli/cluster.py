@@ -34,7 +34,7 @@ from raylite.actors.cluster import (
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
-from raylite.actors.machine import socket_temp_directory
+from raylite.actors.platform.machine import socket_temp_directory
 from raylite.policies import limits
 from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable

@@ -25,7 +25,7 @@ from rich.text import Text
 
 from raylite.actors.cluster import handles
 from raylite.actors.primary.primary import Primary
-from raylite.actors.rpc import remote
+from raylite.actors.service.rpc import remote
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, CopyCheck
@@ -33,10 +33,10 @@ from raylite.router.cli import dataset, progress
 from raylite.router.cli.progress import steps
 from raylite.router.cli.wording import counted
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.results import Meta
 from raylite.router.client.sessions import AsyncSession
+from raylite.router.execution.background import background
+from raylite.router.execution.results import Meta
 
 CLIENTS_PER_REGION = 2
 PAUSE_SECONDS = 0.02

@@ -14,17 +14,17 @@ import msgspec
 from raylite.actors.sqlite.sql_text import statements as split
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
-from raylite.policies.sql_tokens import first_word, main_keyword
+from raylite.policies.sql.tokens import first_word, main_keyword
 from raylite.router.cli.progress import moving, steps
 from raylite.router.cli.result_printer import ResultPrinter
 from raylite.router.cli.session import CliSession
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.database import run_file
-from raylite.router.client.results import results_of
 from raylite.router.client.sync import Database, Statement
-from raylite.router.transfer.input_files import read_sql
-from raylite.router.transfer.pipes import is_stream
+from raylite.router.execution.background import background
+from raylite.router.execution.results import results_of
+from raylite.router.features.files.transfer.input_files import read_sql
+from raylite.router.features.files.transfer.pipes import is_stream
 
 _QUERIES: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 _COMMITS: Final = frozenset({"COMMIT", "END"})

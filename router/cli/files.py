@@ -19,7 +19,7 @@ class _FileOrDash(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value != "-":
             return super().convert(value, param, ctx)
-        from raylite.router.transfer.pipes import STDIN, STDOUT
+        from raylite.router.features.files.transfer.pipes import STDIN, STDOUT
 
         path, stream = (STDIN, sys.stdin) if self._is_input else (STDOUT, sys.stdout)
         # The descriptor of a stream that was closed at the start belongs to some other file or socket later.

@@ -12,18 +12,18 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.handles import call
-from raylite.actors.rpc import remote
-from raylite.actors.service import Service
+from raylite.actors.service.rpc import remote
+from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql
 from raylite.policies.status import Tally
 from raylite.router.cli.indexes import helping
 from raylite.router.cli.wording import MEASURES
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
 from raylite.router.dbapi.parameters import without_values
+from raylite.router.execution.background import background
 
 _SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 

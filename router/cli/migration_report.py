@@ -11,12 +11,12 @@ from typing import Final
 
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from raylite.router.admin.matching import blocking, count_matches
 from raylite.router.cli import migrations, output
 from raylite.router.cli.migration_rollout import Outcome, roll_out
 from raylite.router.cli.progress import console, problems
 from raylite.router.cli.wording import counted
-from raylite.router.client.background import background
-from raylite.router.client.matching import blocking, count_matches
+from raylite.router.execution.background import background
 
 _NAMED_DATABASES: Final = 5
 

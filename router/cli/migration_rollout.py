@@ -12,10 +12,10 @@ from functools import partial
 
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.router.admin.matching import map_databases, matches, with_retries
 from raylite.router.cli import migrations
 from raylite.router.cli.migrations import Migration
 from raylite.router.client import api
-from raylite.router.client.matching import map_databases, matches, with_retries
 
 
 @dataclass(slots=True)

@@ -34,10 +34,10 @@ from raylite.policies.errors import (
     StatementError,
 )
 from raylite.policies.query import OwnSql
-from raylite.policies.sql_tokens import first_word, is_empty
+from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.transfer.input_files import read_utf8
-from raylite.router.transfer.moving import Watch
+from raylite.router.features.files.transfer.input_files import read_utf8
+from raylite.router.features.files.transfer.moving import Watch
 
 TABLE: Final = "d1_migrations"
 CHECKSUMS: Final = "d1_migrations_checksums"

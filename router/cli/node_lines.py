@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rich.text import Text
 
-from raylite.policies.node_report import HeldNode, NodeReport
+from raylite.policies.placement.node_report import HeldNode, NodeReport
 from raylite.router.cli.wording import counted, printable
 
 

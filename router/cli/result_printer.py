@@ -11,8 +11,8 @@ from raylite.router.cli import output
 from raylite.router.cli.progress import console, problems
 from raylite.router.cli.rendering import json_value, render
 from raylite.router.cli.wording import counted
-from raylite.router.client.cursors import RowStream
-from raylite.router.client.results import Meta, Result
+from raylite.router.execution.cursors import RowStream
+from raylite.router.execution.results import Meta, Result
 
 
 class ResultPrinter:

@@ -17,33 +17,33 @@ from raylite.actors.cluster.listing import fetch_page, list_databases
 from raylite.actors.cluster.nodes import Home
 from raylite.actors.host.host import Host
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import remote
-from raylite.actors.service import Service
+from raylite.actors.service.rpc import remote
+from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
-from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_PREFIX, is_copy
-from raylite.policies.node_report import NodeReport
+from raylite.policies.placement.draining import DrainStatus
+from raylite.policies.placement.node_report import NodeReport
+from raylite.policies.placement.replication import Replication
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.replication import Replication
 from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
+from raylite.router.admin.followers import rebalance, recover, replace_follower
+from raylite.router.admin.held_nodes import node_report
 from raylite.router.cli import migrations, output
 from raylite.router.cli.progress import kept_from_others, moving, steps
 from raylite.router.client import api
 from raylite.router.client.admin import statuses_of
-from raylite.router.client.background import background
 from raylite.router.client.database import DatabaseInfo, running_actors
-from raylite.router.client.followers import rebalance, recover, replace_follower
-from raylite.router.client.held_nodes import node_report
 from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
-from raylite.router.transfer.moving import Watch
+from raylite.router.execution.background import background
+from raylite.router.features.files.transfer.moving import Watch
 
 
 class SystemStatus(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from typing import Final
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.router.client import api
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 _CANDIDATES: Final = 500
 """Only the first names are compared, so that an error stays quick in a system with many databases."""

@@ -9,18 +9,18 @@ from typing import IO, Final, cast
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
-from raylite.policies.feed import folded
+from raylite.policies.features.feed import folded
 from raylite.router.cli import output
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.progress import console
 from raylite.router.cli.rendering import display, json_value
-from raylite.router.client.feed import Change
-from raylite.router.client.feed_filter import NOW, TableFilter
 from raylite.router.client.moments import as_text
-from raylite.router.client.results import Row
 from raylite.router.client.sync import Database
+from raylite.router.execution.results import Row
+from raylite.router.features.feed.api import Change
+from raylite.router.features.feed.filter import NOW, TableFilter
 
 _PIPE_CHECK_SECONDS: Final = 1.0
 """How soon the command notices a closed pipe while no changes arrive."""

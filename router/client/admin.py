@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from raylite.actors.cluster.handles import RaySurroundings, changing
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import is_not_running, remote
-from raylite.actors.service import Service
+from raylite.actors.service.rpc import is_not_running, remote
+from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable

@@ -1,5 +1,6 @@
 """The functions of the client API, collected from the modules that implement them."""
 
+from raylite.router.admin.routing_policy import set_routing_policy
 from raylite.router.client.catalogue import (
     create_database,
     database_page,
@@ -10,7 +11,6 @@ from raylite.router.client.catalogue import (
 from raylite.router.client.connecting import connect, connect_async, open_entry
 from raylite.router.client.in_process import Running, local
 from raylite.router.client.lifecycle import init, is_local, join_running, settings, shutdown
-from raylite.router.client.routing_policy import set_routing_policy
 
 __all__ = [
     "Running",

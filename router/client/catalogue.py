@@ -7,19 +7,19 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from raylite.actors import rpc
 from raylite.actors.cluster import handles
 from raylite.actors.registry.registry import Registry
+from raylite.actors.service import rpc
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import REGISTRY
-from raylite.router.client.background import background
 from raylite.router.client.lifecycle import init, joined_settings
 from raylite.router.client.process import process
 from raylite.router.client.runtime import own_region
+from raylite.router.execution.background import background
 
 T = TypeVar("T")
 PAGE_DATABASES: Final = 500

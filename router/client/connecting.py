@@ -6,13 +6,11 @@ import asyncio
 import os
 from functools import partial
 
-from raylite.actors.executor import to_daemon_thread
+from raylite.actors.platform.executor import to_daemon_thread
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import Settings
-from raylite.router.client.background import background
-from raylite.router.client.caller import FORKED
 from raylite.router.client.catalogue import check_str, find_database
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.handle_router import SystemReference
@@ -21,6 +19,8 @@ from raylite.router.client.process import process
 from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, own_region
 from raylite.router.client.sync import Database
+from raylite.router.execution.background import background
+from raylite.router.transport.caller import FORKED
 
 
 def connect(

@@ -12,35 +12,36 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.transfers import Stop
+from raylite.actors.features.files.transfers import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
+from raylite.policies.features.transfer import Imported, Kind
+from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
-from raylite.policies.transfer import Imported, Kind
-from raylite.policies.vectors import VectorIndex
-from raylite.router.client import loading, vector_indexes
-from raylite.router.client.askers import Asker, PrimaryAsker
-from raylite.router.client.calls.api import AsyncCalls
-from raylite.router.client.feed import AsyncFeed
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
-from raylite.router.client.parameters import Bindable, checked, seconds_of
-from raylite.router.client.results import Asked, Result, results_of
-from raylite.router.client.session_order import SessionAsker
 from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
 from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
+from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.parameters import Bindable, checked, seconds_of
+from raylite.router.execution.results import Asked, Result, results_of
+from raylite.router.execution.session_order import SessionAsker
+from raylite.router.features.calls.api import AsyncCalls
+from raylite.router.features.feed.api import AsyncFeed
+from raylite.router.features.files import loading
+from raylite.router.features.files.tables.formats import export_format
+from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.transfer.dump import Selection
+from raylite.router.features.files.transfer.exporting import Exporter
+from raylite.router.features.files.transfer.formats import export_kind
+from raylite.router.features.files.transfer.importing import Importer
+from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Step, Watch
+from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
-from raylite.router.tables.formats import export_format
-from raylite.router.tables.options import Loaded, ReadOptions
-from raylite.router.transfer.dump import Selection
-from raylite.router.transfer.exporting import Exporter
-from raylite.router.transfer.formats import export_kind
-from raylite.router.transfer.importing import Importer
-from raylite.router.transfer.moving import Exported, ImportedFile, Step, Watch
 
 __all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 

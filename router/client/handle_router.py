@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 
 from raylite.policies.config import Config
+from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.transfer import TransferReply, TransferRequest
-from raylite.router.client.caller import Caller
 from raylite.router.client.regions import node_region
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router
+from raylite.router.transport.caller import Caller
 
 if TYPE_CHECKING:
     from raylite.router.client.runtime import Runtime

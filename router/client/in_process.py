@@ -12,12 +12,10 @@ from typing import Self
 import msgspec
 
 from raylite.actors.cluster import system
-from raylite.actors.cluster.local import LocalSystem, surroundings
+from raylite.actors.local.system import LocalSystem, surroundings
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config
 from raylite.policies.errors import NotAllowed
-from raylite.router.client.background import background
-from raylite.router.client.caller import FORKED
 from raylite.router.client.lifecycle import (
     forget_lost_cluster,
     setting_overrides,
@@ -25,6 +23,8 @@ from raylite.router.client.lifecycle import (
     shutdown,
 )
 from raylite.router.client.process import process
+from raylite.router.execution.background import background
+from raylite.router.transport.caller import FORKED
 
 
 class Running:

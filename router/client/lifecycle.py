@@ -17,18 +17,18 @@ from typing import Any
 from raylite.actors.cluster import data_format, final_upload, nodes, ray_private, system
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
-from raylite.actors.executor import to_daemon_thread
+from raylite.actors.platform.executor import to_daemon_thread
 from raylite.policies import limits
-from raylite.policies.calls import CONNECTING_IN_FUNCTION, FUNCTION_PROCESS_VARIABLE
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
+from raylite.policies.features.calls import CONNECTING_IN_FUNCTION, FUNCTION_PROCESS_VARIABLE
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
-from raylite.router.client.background import background
-from raylite.router.client.caller import FORKED
-from raylite.router.client.exit_order import postpone_ray_shutdown
 from raylite.router.client.process import Options, process
+from raylite.router.execution.background import background
+from raylite.router.execution.exit_order import postpone_ray_shutdown
+from raylite.router.transport.caller import FORKED
 
 
 def init(

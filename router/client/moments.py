@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raylite.actors.machine import wall_us
+from raylite.actors.platform.machine import wall_us
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, ParameterError
 

@@ -10,11 +10,11 @@ from raylite.actors.cluster.handles import RaySurroundings
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.system import Settings
 from raylite.router.client.admin import DatabaseAdmin
-from raylite.router.client.caller import Caller
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region, node_region
-from raylite.router.client.routing_table import RoutingTableWatcher
+from raylite.router.transport.caller import Caller
+from raylite.router.transport.routing_table import RoutingTableWatcher
 
 
 class Runtime:

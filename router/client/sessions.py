@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Final, NoReturn, Self, TypeVar
 
-from raylite.actors import machine
-from raylite.actors.machine import boottime
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
@@ -27,15 +27,15 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode, Query, Statement
-from raylite.router.client.after_commit import denial_in
-from raylite.router.client.askers import Asker
-from raylite.router.client.calls.api import AsyncCalls
 from raylite.router.client.deprecated import answer_mode
-from raylite.router.client.feed import AsyncFeedReads
-from raylite.router.client.parameters import checked, counted, seconds_of
-from raylite.router.client.results import Asked, Result, asked_of
-from raylite.router.client.session_order import SessionAsker, recalled
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, batch_of
+from raylite.router.execution.after_commit import denial_in
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.parameters import checked, counted, seconds_of
+from raylite.router.execution.results import Asked, Result, asked_of
+from raylite.router.execution.session_order import SessionAsker, recalled
+from raylite.router.features.calls.api import AsyncCalls
+from raylite.router.features.feed.api import AsyncFeedReads
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")

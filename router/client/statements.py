@@ -11,11 +11,10 @@ from typing import overload
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Mode, OwnSql, Value
 from raylite.policies.query import Statement as Text
-from raylite.router.client.askers import Asker, PrimaryAsker
-from raylite.router.client.conversion import type_name
-from raylite.router.client.cursors import AsyncRowStream, in_batches
-from raylite.router.client.live_queries import AsyncLiveQuery
-from raylite.router.client.parameters import (
+from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.conversion import type_name
+from raylite.router.execution.cursors import AsyncRowStream, in_batches
+from raylite.router.execution.parameters import (
     Bindable,
     Parameters,
     bound,
@@ -26,8 +25,9 @@ from raylite.router.client.parameters import (
     values,
     with_rows,
 )
-from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
-from raylite.router.client.vector_search import explaining, search_statement
+from raylite.router.execution.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
+from raylite.router.features.live.queries import AsyncLiveQuery
+from raylite.router.features.vectors.search import explaining, search_statement
 from raylite.router.query.write import WritePermit
 
 

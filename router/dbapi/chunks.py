@@ -11,14 +11,14 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.policies import errors as own
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
-from raylite.router.client.parameters import with_rows
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters, bound
+from raylite.router.execution.parameters import with_rows
 
 _ROW_NUMBER: Final = re.compile(r"\Arow (\d+): ")
 _DECODER: Final = msgspec.msgpack.Decoder(Statement)

@@ -20,10 +20,7 @@ from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.sql_tokens import first_word, is_empty
-from raylite.router.client.background import background
-from raylite.router.client.cursors import Batch, LaterBatches, in_batches
-from raylite.router.client.parameters import checked
+from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.chunks import chunks, counting_from, read_ahead, report_kept
@@ -35,6 +32,9 @@ from raylite.router.dbapi.pragmas import Settings, local_result, pragma_of
 from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
+from raylite.router.execution.background import background
+from raylite.router.execution.cursors import Batch, LaterBatches, in_batches
+from raylite.router.execution.parameters import checked
 from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raylite.policies.sql_tokens import GAP
+from raylite.policies.sql.tokens import GAP
 from raylite.router.dbapi import errors
 
 _WORD: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"

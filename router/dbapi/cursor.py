@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from raylite.policies.query import Rows
-from raylite.policies.sql_tokens import first_word, main_keyword
-from raylite.router.client.cursors import Batch, LaterBatches
-from raylite.router.client.json_encoding import NotJson
+from raylite.policies.sql.tokens import first_word, main_keyword
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters
 from raylite.router.dbapi.row import row_factory
+from raylite.router.execution.cursors import Batch, LaterBatches
+from raylite.router.execution.json_encoding import NotJson
 
 if TYPE_CHECKING:
     from raylite.router.dbapi.connection import Connection

@@ -22,8 +22,8 @@ from django.db.backends.sqlite3.operations import DatabaseOperations
 from raylite import dbapi
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound
+from raylite.policies.features.vectors import is_internal
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.vectors import is_internal
 from raylite.router.client import api
 from raylite.router.dbapi.errors import is_gone
 

@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 import apsw
 
 from raylite.policies import errors as own
-from raylite.router.client.caller import LEFT
+from raylite.router.transport.caller import LEFT
 
 
 class Warning(sqlite3.Warning):

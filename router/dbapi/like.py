@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from raylite.policies.query import Statement
-from raylite.policies.sql_tokens import Token, TokenKind, tokens
+from raylite.policies.sql.tokens import Token, TokenKind, tokens
 from raylite.router.dbapi import errors
 
 _WILDCARDS: Final = {"%": "*", "_": "?"}

@@ -9,9 +9,9 @@ from typing import Any, Final, cast
 
 from raylite.policies import limits
 from raylite.policies.query import Value
-from raylite.policies.sql_tokens import TokenKind, tokens_of
-from raylite.router.client.parameters import Bindable, values
+from raylite.policies.sql.tokens import TokenKind, tokens_of
 from raylite.router.dbapi import errors
+from raylite.router.execution.parameters import Bindable, values
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 """Values for `?`, or by name for `:name`, `@name` and `$name`."""

@@ -12,7 +12,7 @@ from raylite.actors.sqlite.pragmas import (
     parse_pragma,
 )
 from raylite.policies.query import Rows, StatementMeta, Value
-from raylite.policies.sql_tokens import first_word
+from raylite.policies.sql.tokens import first_word
 from raylite.router.dbapi import errors
 
 _FIXED: Final[dict[str, Value]] = {

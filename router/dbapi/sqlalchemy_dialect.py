@@ -18,12 +18,12 @@ from sqlalchemy.engine import URL, Connection
 
 from raylite import dbapi
 from raylite.policies import limits
+from raylite.policies.features.vectors import is_internal
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.vectors import is_internal
-from raylite.router.client.cursors import Batch, LaterBatches
 from raylite.router.client.sync import Transaction
 from raylite.router.dbapi.errors import is_gone
+from raylite.router.execution.cursors import Batch, LaterBatches
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel

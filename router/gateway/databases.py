@@ -7,7 +7,7 @@ from collections import OrderedDict
 from raylite.actors.cluster import handles
 from raylite.actors.cluster.listing import fetch_page
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import remote
+from raylite.actors.service.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY

@@ -14,11 +14,11 @@ import msgspec
 import uvicorn
 from starlette.types import ASGIApp
 
-from raylite.actors import log
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import Listen
 from raylite.actors.cluster.ray_actors import asked
-from raylite.actors.service import node_directory
+from raylite.actors.platform import log
+from raylite.actors.service.service import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.status import ActorStatus

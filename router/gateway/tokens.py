@@ -10,7 +10,7 @@ from contextlib import suppress
 from raylite.actors.cluster import handles
 from raylite.actors.cluster.listing import list_databases
 from raylite.actors.registry.registry import Registry
-from raylite.actors.rpc import remote
+from raylite.actors.service.rpc import remote
 from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.system import REGISTRY
 from raylite.policies.tokens import (

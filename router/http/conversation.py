@@ -10,8 +10,8 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY, SessionState, begin
-from raylite.router.client.results import Asked
-from raylite.router.client.session_order import SessionAsker
+from raylite.router.execution.results import Asked
+from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import Target
 from raylite.router.http.requests import Group
 

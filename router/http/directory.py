@@ -11,10 +11,10 @@ from starlette.responses import Response
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
+from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.names import region_name
 from raylite.policies.patterns import containing
 from raylite.policies.tokens import Scope
-from raylite.policies.vectors import NOT_INTERNAL
 from raylite.router.client.moments import as_text
 from raylite.router.http.endpoints import DATABASE, DATABASES, Endpoints
 from raylite.router.http.envelope import Answered, answered

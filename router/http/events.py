@@ -14,14 +14,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies import limits
+from raylite.policies.features.watch import DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
-from raylite.policies.watch import DIGEST_BYTES
-from raylite.router.client.feed import AsyncChanges, Change, feed_info
-from raylite.router.client.feed_filter import NOW, TableFilter
-from raylite.router.client.live_queries import ResultPoller
-from raylite.router.client.results import Asked
-from raylite.router.client.session_order import SessionAsker
+from raylite.router.execution.results import Asked
+from raylite.router.execution.session_order import SessionAsker
+from raylite.router.features.feed.api import AsyncChanges, Change, feed_info
+from raylite.router.features.feed.filter import NOW, TableFilter
+from raylite.router.features.live.queries import ResultPoller
 from raylite.router.http.conversation import cell, entries, session_of, weight
 from raylite.router.http.counts import Counts
 from raylite.router.http.endpoints import DATABASE, Endpoints

@@ -19,6 +19,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
+from raylite.router.features.files.transfer.moving import Exported, Watch
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered
 from raylite.router.http.guard import Guard, Rule, audited
@@ -26,7 +27,6 @@ from raylite.router.http.jobs import Job, Kept, Spool
 from raylite.router.http.models import Account, DumpOptions, ExportBody, ExportState, Name
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import Rejected, base_of, plain_name
-from raylite.router.transfer.moving import Exported, Watch
 
 _ACT: Final = "export"
 _SQL: Final = "application/sql"

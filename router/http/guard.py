@@ -14,7 +14,7 @@ from starlette.responses import Response
 from starlette.types import Receive
 from starlette.types import Scope as Connection
 
-from raylite.actors import log
+from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope

@@ -17,13 +17,14 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raylite.actors import threads
+from raylite.actors.platform import threads
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.features.transfer import UNNAMED
 from raylite.policies.tokens import Scope
-from raylite.policies.transfer import UNNAMED
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.features.files.transfer.moving import ImportedFile, Watch
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, answered
 from raylite.router.http.error_text import error_text
@@ -32,7 +33,6 @@ from raylite.router.http.jobs import Job, Kept, Spool
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import Rejected, base_of, blocks_of, parts_of, plain_name
-from raylite.router.transfer.moving import ImportedFile, Watch
 
 _ACT: Final = "import"
 _FILES: Final = "/d1-uploads"

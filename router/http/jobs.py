@@ -16,13 +16,13 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
-from raylite.actors import threads
+from raylite.actors.platform import threads
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
+from raylite.router.features.files.transfer.moving import Step, Watch
 from raylite.router.http.error_text import error_text
 from raylite.router.http.reading import Rejected
-from raylite.router.transfer.moving import Step, Watch
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from raylite.actors.sqlite.authorizer import is_vacuum
 from raylite.actors.sqlite.sql_text import statements
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
-from raylite.policies.sql_tokens import trimmed
+from raylite.policies.sql.tokens import trimmed
 from raylite.router.http.error_text import NO_STATEMENT, NO_VACUUM, TOO_BIG, TOO_LONG, WRONG_COUNT, Refused
 
 _BYTE: Final = range(256)

@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.actors.replica.near import NearCopy
+from raylite.actors.replica.in_process import NearCopy
+from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.routing import Candidate, RoutingPolicy
-from raylite.policies.transfer import TransferReply, TransferRequest
 
 
 class Route(msgspec.Struct, frozen=True):

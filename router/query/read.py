@@ -14,8 +14,8 @@ from itertools import count
 
 import msgspec
 
-from raylite.actors import machine, tracing
-from raylite.actors.machine import boottime
+from raylite.actors.platform import machine, tracing
+from raylite.actors.platform.machine import boottime
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import machine, tracing
-from raylite.actors.machine import boottime
+from raylite.actors.platform import machine, tracing
+from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import (
@@ -28,8 +28,8 @@ from raylite.policies.errors import (
     Unavailable,
     Unreachable,
 )
-from raylite.policies.hints import SpeedHints
 from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.sql.hints import SpeedHints
 from raylite.router.query.ports import Directory, Reply, Route, Transport
 
 RETRY: Final = Backoff(0.02, 0.5)

@@ -7,9 +7,9 @@ import asyncio
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled
-from raylite.policies.hints import SpeedHints, looks_like_read
+from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Query
-from raylite.policies.transfer import TransferReply, TransferRequest
+from raylite.policies.sql.hints import SpeedHints, looks_like_read
 from raylite.router.query.ports import Directory, Reply, Transport
 from raylite.router.query.read import ReadRequest, read_directly
 from raylite.router.query.request import Destination, Request

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raylite.actors import machine
-from raylite.actors.machine import boottime
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import NoQuorum, Overloaded, Unreachable

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors import machine
 from raylite.actors.core.idempotency import KEY_BYTES
+from raylite.actors.platform import machine
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import (
     Cancelled,

@@ -11,9 +11,9 @@ from ray.data.block import Block, BlockAccessor
 from ray.data.datasource import Datasink, WriteResult
 
 from raylite.router.client import api
+from raylite.router.features.files.tables.arrow_batches import ArrowSource
+from raylite.router.features.files.tables.batches import Batch
 from raylite.router.ray_data.staging import Receipt, Staging
-from raylite.router.tables.arrow_batches import ArrowSource
-from raylite.router.tables.batches import Batch
 
 
 class StagingSink(Datasink[str]):

@@ -13,10 +13,10 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.policies.query import Mode, Query, Rows, Statement, Value
 from raylite.policies.session import ALWAYS_PRIMARY
+from raylite.router.admin.matching import blocking, count_matches, map_databases, matches, with_retries
 from raylite.router.client import api
-from raylite.router.client.matching import blocking, count_matches, map_databases, matches, with_retries
-from raylite.router.client.results import asked_of
-from raylite.router.client.session_order import SessionAsker
+from raylite.router.execution.results import asked_of
+from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import Summary, check_distinct
 
 CHUNK_BYTES: Final = 4 << 20

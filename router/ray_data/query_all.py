@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raylite.policies.errors import Error, NotAllowed, ParameterError
 from raylite.policies.query import Mode
 from raylite.router.client import api
-from raylite.router.client.background import background
-from raylite.router.client.parameters import Bindable, checked, seconds_of, values
+from raylite.router.execution.background import background
+from raylite.router.execution.parameters import Bindable, checked, seconds_of, values
 from raylite.router.ray_data.fan_out import FanOut, split
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from raylite.router.client import api
-from raylite.router.client.parameters import Bindable, values
 from raylite.router.client.sync import Database
+from raylite.router.execution.parameters import Bindable, values
 from raylite.router.ray_data.partitions import plan
 
 if TYPE_CHECKING:

@@ -16,18 +16,18 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, StatementError, Unavailable
+from raylite.policies.features.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
 from raylite.policies.query import OwnSql
-from raylite.policies.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
-from raylite.router.client import loading
-from raylite.router.client.background import background
 from raylite.router.client.sync import Database
-from raylite.router.tables.batches import Batch, Encoder, Kinds
-from raylite.router.tables.options import Loaded, ReadOptions
-from raylite.router.tables.target import COLUMNS_SQL, Target, check_table_name
+from raylite.router.execution.background import background
+from raylite.router.features.files import loading
+from raylite.router.features.files.tables.batches import Batch, Encoder, Kinds
+from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.tables.target import COLUMNS_SQL, Target, check_table_name
 
 T = TypeVar("T")
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.client import api
-from raylite.router.client.parameters import seconds_of
 from raylite.router.client.sync import Database
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.ray_data.staging import Staging
-from raylite.router.tables.options import Loaded, ReadOptions
 
 if TYPE_CHECKING:
     import ray.data

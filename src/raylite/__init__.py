@@ -43,14 +43,16 @@ from raylite.errors import (
 )
 from raylite.policies import routing as _routing  # noqa: F401 - programs write `raylite.policies.routing.NAME`
 from raylite.policies.versions import RELEASE
-from raylite.router.client import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
+from raylite.router.execution import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
 
 if TYPE_CHECKING:
     from raylite.policies.config import Config
-    from raylite.policies.draining import DrainStatus
-    from raylite.policies.node_report import HeldNode, NodeReport
+    from raylite.policies.features.vectors import VectorIndex
+    from raylite.policies.placement.draining import DrainStatus
+    from raylite.policies.placement.node_report import HeldNode, NodeReport
     from raylite.policies.status import Restored, TimeSpan, Verified
-    from raylite.policies.vectors import VectorIndex
+    from raylite.router.admin.draining import drain_node, undrain_node
+    from raylite.router.admin.held_nodes import held_nodes
     from raylite.router.client.api import (
         connect,
         connect_async,
@@ -61,34 +63,32 @@ if TYPE_CHECKING:
         set_routing_policy,
         shutdown,
     )
-    from raylite.router.client.cursors import AsyncRowStream, RowStream
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-    from raylite.router.client.draining import drain_node, undrain_node
-    from raylite.router.client.feed import FeedInfo
-    from raylite.router.client.feed_reader import Change
-    from raylite.router.client.feed_snapshot import AsyncSnapshot
-    from raylite.router.client.feed_streams import AsyncChanges, Changes
-    from raylite.router.client.held_nodes import held_nodes
-    from raylite.router.client.live_queries import AsyncLiveQuery, LiveQuery, LiveResult
-    from raylite.router.client.records import Record
-    from raylite.router.client.results import Meta, Result, Timings
     from raylite.router.client.sessions import AsyncSession, AsyncTransaction
     from raylite.router.client.statements import AsyncPast, AsyncStatement
     from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
-    from raylite.router.client.sync.feed import Snapshot
+    from raylite.router.execution.cursors import AsyncRowStream, RowStream
+    from raylite.router.execution.records import Record
+    from raylite.router.execution.results import Meta, Result, Timings
+    from raylite.router.features.feed.api import FeedInfo
+    from raylite.router.features.feed.reader import Change
+    from raylite.router.features.feed.snapshot import AsyncSnapshot
+    from raylite.router.features.feed.streams import AsyncChanges, Changes
+    from raylite.router.features.feed.sync import Snapshot
+    from raylite.router.features.files.tables.options import Loaded
+    from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Step
+    from raylite.router.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
     from raylite.router.ray_data.query_all import query_all
     from raylite.router.ray_data.read_sql import read_sql
     from raylite.router.ray_data.write_dataset import write_dataset
-    from raylite.router.tables.options import Loaded
-    from raylite.router.transfer.moving import Exported, ImportedFile, Step
 
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
     "policies.config": ("Config",),
-    "policies.draining": ("DrainStatus",),
-    "policies.node_report": ("HeldNode", "NodeReport"),
+    "policies.placement.draining": ("DrainStatus",),
+    "policies.placement.node_report": ("HeldNode", "NodeReport"),
     "policies.status": ("Restored", "TimeSpan", "Verified"),
-    "policies.vectors": ("VectorIndex",),
+    "policies.features.vectors": ("VectorIndex",),
     "router.client.api": (
         "connect",
         "connect_async",
@@ -99,26 +99,26 @@ _LAZY: Final = {
         "set_routing_policy",
         "shutdown",
     ),
-    "router.client.cursors": ("AsyncRowStream", "RowStream"),
+    "router.execution.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
-    "router.client.draining": ("drain_node", "undrain_node"),
-    "router.client.held_nodes": ("held_nodes",),
-    "router.client.live_queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
-    "router.client.feed": ("FeedInfo",),
-    "router.client.feed_reader": ("Change",),
-    "router.client.feed_snapshot": ("AsyncSnapshot",),
-    "router.client.feed_streams": ("AsyncChanges", "Changes"),
-    "router.client.sync.feed": ("Snapshot",),
-    "router.client.records": ("Record",),
-    "router.client.results": ("Meta", "Result", "Timings"),
+    "router.admin.draining": ("drain_node", "undrain_node"),
+    "router.admin.held_nodes": ("held_nodes",),
+    "router.features.live.queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
+    "router.features.feed.api": ("FeedInfo",),
+    "router.features.feed.reader": ("Change",),
+    "router.features.feed.snapshot": ("AsyncSnapshot",),
+    "router.features.feed.streams": ("AsyncChanges", "Changes"),
+    "router.features.feed.sync": ("Snapshot",),
+    "router.execution.records": ("Record",),
+    "router.execution.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
     "router.client.statements": ("AsyncPast", "AsyncStatement"),
     "router.client.sync": ("Database", "Past", "Session", "Statement", "Transaction"),
     "router.ray_data.query_all": ("query_all",),
     "router.ray_data.read_sql": ("read_sql",),
     "router.ray_data.write_dataset": ("write_dataset",),
-    "router.tables.options": ("Loaded",),
-    "router.transfer.moving": ("Exported", "ImportedFile", "Step"),
+    "router.features.files.tables.options": ("Loaded",),
+    "router.features.files.transfer.moving": ("Exported", "ImportedFile", "Step"),
 }
 
 __version__ = RELEASE

@@ -17,11 +17,12 @@ from tests.chaos.wrong_clocks import WrongClocks
 from tests.chaos.wrong_disks import wrong_files
 from tests.chaos.wrong_streams import dialling, wrong_connection
 
-from raylite.actors import machine, service
 from raylite.actors.follower import journal
+from raylite.actors.platform import machine
+from raylite.actors.service import service
 from raylite.actors.stream import server, trunk_pool
 from raylite.actors.stream.hello import Identity
-from raylite.router.client import connections
+from raylite.router.transport import connections
 
 HOOK = {"__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR": "tests.chaos.inside.install"}
 """Ray's own variable: what each worker calls when it starts."""

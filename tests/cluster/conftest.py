@@ -13,7 +13,7 @@ import pytest
 import raylite
 from raylite.actors.cluster import handles
 from raylite.policies.errors import DatabaseNotFound, OutcomeUnknown, Unavailable
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 _numbers = count()
 

@@ -19,7 +19,7 @@ import ray
 
 import raylite
 from raylite.actors.cluster.gateways import Listen
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
 
 INSERT = "INSERT INTO t VALUES (?, ?)"

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from itertools import count, islice
 
 import raylite
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
 

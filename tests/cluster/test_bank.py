@@ -13,7 +13,7 @@ from tests.cluster.writers import send
 
 import raylite
 from raylite.policies.system import primary_name
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 CLIENTS, ACCOUNTS, EACH = 32, 100, 50
 SECONDS, PAUSE = float(os.environ.get("RAYLITE_BANK", "12")), 3.0

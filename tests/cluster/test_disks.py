@@ -23,7 +23,7 @@ from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import StorageFull
 from raylite.policies.status import ActorStatus
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 DISK_BYTES = 160 << 20
 

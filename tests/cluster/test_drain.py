@@ -16,9 +16,9 @@ from tests.cluster.several_nodes import NODES, SeveralNodes
 import raylite
 from raylite.actors.cluster import gateways, handles, nodes, ray_actors, ray_node
 from raylite.actors.cluster.gateways import Listen
-from raylite.actors.registry.audit import followers_of
+from raylite.actors.registry.repair.audit import followers_of
 from raylite.router.client import api
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway.gateway import Gateway
 
 

@@ -16,7 +16,7 @@ from tests.cluster.writers import Writers, pid_of, send
 import raylite
 from raylite.actors.cluster import handles
 from raylite.policies.status import CopyCheck
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 KILLS = int(os.environ.get("RAYLITE_KILLS", "3"))
 

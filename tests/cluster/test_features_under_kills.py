@@ -11,7 +11,7 @@ from tests.feed_mirror import Mirror
 
 import raylite
 from raylite.policies.system import primary_name
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 KILLS, PAUSE_SECONDS = int(os.environ.get("RAYLITE_KILLS", "5")), 3.0
 WRITERS, CALLERS = 4, 4

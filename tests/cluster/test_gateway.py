@@ -22,7 +22,7 @@ from raylite.actors.cluster import handles
 from raylite.actors.cluster.gateways import Listen, all_names
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.tokens import Scope
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway, tokens
 
 SESSION = "x-cf-d1-session-commit-token"

@@ -13,7 +13,7 @@ from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import handles, ray_actors
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 REGISTRY_BACK_SECONDS = 30
 """So long after the registry hangs a database can be created again, at the latest (docs/operations/failures.md)."""

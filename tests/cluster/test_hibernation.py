@@ -14,7 +14,7 @@ import raylite
 from raylite.actors.cluster import handles
 from raylite.policies.status import ActorStatus, Overview
 from raylite.router.client import api
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 ACTORS = ["primary:shop", *(f"replica:shop:{region}" for region in ("enam", "weur", "apac"))]
 

@@ -9,7 +9,7 @@ import pytest
 import raylite
 from raylite.actors.cluster import handles, ray_actors
 from raylite.router.client.api import delete_database
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 
 def until(condition):

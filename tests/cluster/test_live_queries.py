@@ -18,7 +18,7 @@ from raylite.actors.cluster import handles
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
 from raylite.policies.tokens import Scope
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway, tokens
 
 COUNT = "SELECT count(*) AS n FROM t"

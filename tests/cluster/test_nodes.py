@@ -17,7 +17,7 @@ from tests.cluster.writers import Writers
 import raylite
 from raylite.actors.cluster import handles
 from raylite.policies.status import CopyCheck, Overview
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
 FOLLOWERS = [f"follower:{number}" for number in range(5)]

@@ -27,8 +27,8 @@ from raylite.policies.routes import RouteChanges
 from raylite.policies.routing import Candidate
 from raylite.policies.system import ROUTING
 from raylite.router.client import api
-from raylite.router.client.background import background
 from raylite.router.client.runtime import Runtime
+from raylite.router.execution.background import background
 
 
 def test_names_are_checked_and_taken_once(system: Path) -> None:

@@ -10,7 +10,7 @@ from tests.vector_data import nearest, vectors
 
 from raylite.actors.cluster import handles
 from raylite.policies import limits
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 ROWS = 40_000
 CANDIDATES = "SELECT raylite_vector_candidates('docs', 'e', ?, 10) NOT NULL"

@@ -21,9 +21,9 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import cut, decode, decode_contents
 from raylite.actors.cold.snapshot import read_chunk, write_snapshot
-from raylite.actors.core.piece import Header, Kind, Pages, encode
+from raylite.actors.core.chunk import Header, Kind, Pages, encode
 from raylite.actors.follower.ownership import Owner
-from raylite.actors.registry.catalogue import Catalogue
+from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry

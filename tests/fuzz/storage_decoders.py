@@ -10,6 +10,16 @@ from tests.fuzz.decoder import Decoder
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, opened
 
+from raylite.actors.core.chunk import (
+    Header,
+    Kind,
+    Pages,
+    decode_members,
+    decode_pages,
+    encode,
+    encode_members,
+)
+from raylite.actors.core.chunk import describe as described
 from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -22,29 +32,19 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import (
-    Header,
-    Kind,
-    Pages,
-    decode_members,
-    decode_pages,
-    encode,
-    encode_members,
-)
-from raylite.actors.core.piece import describe as described
 from raylite.actors.follower import records
 from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, encoded
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.ownership import OWNER as OWNER_FILE
 from raylite.actors.follower.segment import BLOCK_BYTES, decode_header, encode_header
 from raylite.actors.follower.segment import Header as SegmentHeader
-from raylite.actors.primary.idempotency import decode_outcome, encode_outcome
 from raylite.actors.replica.wal_index import IndexHeader
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Record as CopyRecord
 from raylite.actors.storage.directory import open_keys, seal_keys
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
+from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
 from raylite.policies.query import Rows, StatementMeta

@@ -24,9 +24,9 @@ from raylite.actors.stream.codec import (
 from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Listening, Refused
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
+from raylite.policies.features.transfer import Kind, TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement
 from raylite.policies.quorum import Members
-from raylite.policies.transfer import Kind, TransferReply, TransferRequest
 
 FRAME_LIMIT = 4096
 KEY = bytes(32)

@@ -7,9 +7,9 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
-from tests.services.test_local import World
+from tests.services.local.test_local import World
 
-from raylite.actors.cluster.local import LocalSystem
+from raylite.actors.local.system import LocalSystem
 
 FIXTURES = Path(__file__).parent / "fixtures"
 RELEASES = sorted(one.name for one in FIXTURES.iterdir() if one.is_dir())

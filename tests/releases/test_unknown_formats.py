@@ -12,7 +12,7 @@ from raylite.actors.cold import codec, copying, marker
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.follower import records
-from raylite.actors.registry import schema
+from raylite.actors.registry.catalogue import schema
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 from raylite.policies.versions import DATA_FORMAT

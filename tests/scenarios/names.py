@@ -14,8 +14,8 @@ from typing import cast
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Header, Kind, Pages, Piece, describe, encode, encode_members
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import Header, Kind, Pages, Piece, describe, encode, encode_members
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
 

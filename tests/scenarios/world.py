@@ -13,7 +13,7 @@ from tests.scenarios.script import Command
 from raylite.actors.core import follower, leader, primary, replica
 from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import Fetch, Forward, Rebase
-from raylite.actors.core.piece import describe_all
+from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Ask
 from raylite.policies.errors import Error

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import msgspec
 from starlette.types import ASGIApp
+from tests.services.cold.test_archiving import ColdSystem
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
-from tests.services.test_archiving import ColdSystem
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound

@@ -12,11 +12,11 @@ from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.hello import Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.errors import NoReply, Unreachable
+from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.routing import Candidate, Nearest
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name
-from raylite.policies.transfer import TransferReply, TransferRequest
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router

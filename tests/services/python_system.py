@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
+from tests.services.cold.test_archiving import ColdSystem
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
-from tests.services.test_archiving import ColdSystem
 
 from raylite.policies import limits
-from raylite.router.client.background import background
 from raylite.router.client.sync import Database
+from raylite.router.execution.background import background
 
 T = TypeVar("T")
 DROPS = """

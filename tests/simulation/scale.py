@@ -25,22 +25,22 @@ from tests.unit.catalogue_database import CatalogueDatabase
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.audit import PAGE_DATABASES, FollowerAudit
-from raylite.actors.registry.awake import AwakeDatabases
-from raylite.actors.registry.catalogue import COLUMNS, Catalogue
-from raylite.actors.registry.publication import Publication
-from raylite.actors.registry.versions import Versions
+from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.catalogue.catalogue import COLUMNS, Catalogue
+from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.repair.audit import PAGE_DATABASES, FollowerAudit
 from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement import choose_followers, place_followers
+from raylite.policies.placement.followers import choose_followers, place_followers
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import BUILT_IN, Regions
 from raylite.policies.routing import Nearest
 from raylite.policies.system import Node, Site
-from raylite.router.client.route_cache import candidates
 from raylite.router.query.ports import Route
+from raylite.router.transport.route_cache import candidates
 
 T = TypeVar("T")
 REGIONS: Final = (*BUILT_IN, "one", "another", "third")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raylite.actors.registry.catalogue import Catalogue
+from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.actors.stream.codec import to_failure

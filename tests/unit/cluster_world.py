@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raylite.actors.progress import Progress
-from raylite.actors.registry.ports import Survey, Whereabouts
+from raylite.actors.platform.progress import Progress
+from raylite.actors.ports.cluster import Survey, Whereabouts
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
+from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import Node, PrimaryConfig, Site, replica_name
 
 

@@ -19,12 +19,12 @@ from raylite.actors.cold.names import SegmentName, time_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store
+from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, Made, Span
-from raylite.actors.core.piece import decode_pages
-from raylite.actors.primary.wal_reader import WalReader
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Error
 from raylite.policies.limits import COLD_GRACE_SECONDS

@@ -9,6 +9,7 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
+from raylite.actors.core.chunk import Header, Kind, Pages, describe, describe_all, encode
 from raylite.actors.core.log import Part
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -21,7 +22,6 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import Header, Kind, Pages, describe, describe_all, encode
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import Owner
 from raylite.actors.follower.records import Change, Record, StoreJoined

@@ -14,10 +14,10 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from raylite.actors.core.piece import Piece
-from raylite.actors.machine import boottime
+from raylite.actors.core.chunk import Piece
+from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.replica.near import NearCopy
+from raylite.actors.replica.in_process import NearCopy
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record

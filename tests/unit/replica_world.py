@@ -14,8 +14,7 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.piece import Header, Kind, Pages, Piece, describe, encode
-from raylite.actors.primary.wal_reader import Commit, WalReader
+from raylite.actors.core.chunk import Header, Kind, Pages, Piece, describe, encode
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -23,6 +22,7 @@ from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import Medium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.writer.wal_reader import Commit, WalReader
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.query import Value
 

@@ -14,10 +14,10 @@ from tests.unit.virtual_loop import now
 from raylite.actors.stream.codec import to_failure
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Error, NoReply, Unreachable
+from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, StatementMeta, Value
 from raylite.policies.routing import Candidate
 from raylite.policies.status import Restored, TimeSpan, Verified
-from raylite.policies.transfer import TransferReply, TransferRequest
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router

@@ -10,7 +10,7 @@ from typing import Any
 from tests.unit.virtual_loop import run
 
 from raylite.actors.cluster.handles import RayStatuses
-from raylite.actors.registry.routing import Routing
+from raylite.actors.routing.routing import Routing
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import DatabaseNotFound, Unreachable
 from raylite.policies.hosting import GuestBookmarks

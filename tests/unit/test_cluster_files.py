@@ -10,15 +10,15 @@ import yaml
 from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 from ray.autoscaler._private.util import prepare_config, validate_config
 
-from raylite.policies.placement import (
+from raylite.policies.placement.followers import (
     choose_followers,
     place_followers,
     region_of,
     tolerated_losses,
     tolerated_nodes,
 )
+from raylite.policies.placement.storage_nodes import nodes_to_take
 from raylite.policies.regions import Regions
-from raylite.policies.storage_nodes import nodes_to_take
 from raylite.policies.system import STORAGE_LABEL, Node
 
 ROOT = Path(__file__).parents[2]

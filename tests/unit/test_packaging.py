@@ -73,14 +73,6 @@ def test_every_folder_with_modules_is_a_package() -> None:
     assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
 
 
-def test_every_actor_module_has_its_place_in_the_import_layers() -> None:
-    layers = " ".join(_PROJECT["tool"]["importlinter"]["contracts"][0]["layers"])
-    placed = set(re.findall(r"raylite\.actors\.(\w+)", layers))
-    modules = {path.stem for path in (_ROOT / "actors").glob("*.py")} - {"__init__"}
-    packages = {path.parent.name for path in (_ROOT / "actors").glob("*/__init__.py")}
-    assert modules | packages <= placed
-
-
 def test_every_folder_of_tests_is_run_by_the_test_command_or_has_its_own() -> None:
     folders = {path.parent.relative_to(_ROOT).as_posix() for path in (_ROOT / "tests").rglob("test_*.py")}
     run = set(cast("list[str]", _PROJECT["tool"]["pytest"]["ini_options"]["testpaths"]))

@@ -26,7 +26,7 @@ DIFFERENT = {
 NAMES = {
     f"{module}.{name}" for table in (MISSING, DIFFERENT) for module in table for name in table[module].split()
 }
-MODULES = ("ctypes", "multiprocessing", "raylite.actors.kernel")
+MODULES = ("ctypes", "multiprocessing", "raylite.actors.platform.kernel")
 TEXT = re.compile(r"(?<![\w.])/(proc|sys|dev/shm)\b|libc\.so|^\0raylite")
 SUSPECT = re.compile(
     "|".join([*(name.rpartition(".")[2] for name in (*NAMES, *MODULES)), "/proc|/sys|/shm|libc|0raylite"])
@@ -60,8 +60,8 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         source = path.read_text()
         if path.parent.name != "kernel" and SUSPECT.search(source) and (names := unportable(source)):
             found[str(path.relative_to(ROOT))] = names
-    assert "raylite.actors.kernel" in found.pop("actors/machine.py")
-    assert found == {}, "move these calls behind actors/machine.py"
+    assert "raylite.actors.platform.kernel" in found.pop("actors/platform/machine.py")
+    assert found == {}, "move these calls behind actors/platform/machine.py"
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         "import time as clock; clock.CLOCK_BOOTTIME",
         "open(f'/proc/{pid}/stat')",
         "from ctypes import CDLL",
-        "from raylite.actors.kernel import linux",
+        "from raylite.actors.platform.kernel import linux",
     ],
 )
 def test_search_finds(source):
@@ -98,7 +98,10 @@ except FileNotFoundError:
     done = subprocess.run(
         [PORTABLE / "run", sys.executable, "-c", parent], capture_output=True, text=True, check=True
     )
-    assert (done.stdout, done.stderr) == ("raylite.actors.kernel.macos False 36 True\nno /proc\n", "")
+    assert (done.stdout, done.stderr) == (
+        "raylite.actors.platform.kernel.macos False 36 True\nno /proc\n",
+        "",
+    )
 
 
 def test_windows_gets_one_line_that_names_wsl():

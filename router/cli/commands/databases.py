@@ -9,7 +9,7 @@ import click
 
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS
-from raylite.policies.replication import Replication
+from raylite.policies.placement.replication import Replication
 from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGIONS,

@@ -120,7 +120,7 @@ def execute(
 
     from raylite.router.cli.execution import Execution
     from raylite.router.cli.result_printer import ResultPrinter
-    from raylite.router.transfer.input_files import read_sql
+    from raylite.router.features.files.transfer.input_files import read_sql
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
     with joined(data_dir) as session:

@@ -104,7 +104,7 @@ def serve(
     running in the background after the command exits. Requests need a token from `raylite token create`.
     """
     from raylite.actors.cluster.gateways import Listen
-    from raylite.router.client.background import background
+    from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
     if bool(certificate) != bool(private_key):
@@ -120,7 +120,7 @@ def serve(
 
 def serve_at(listen: Listen, *, every_node: bool = False) -> list[str]:
     """The URLs where it is served then; this process must have joined the system."""
-    from raylite.router.client.background import background
+    from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
     with steps(f"Starting the HTTP API on port {listen.port}"):
@@ -177,7 +177,7 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
     Save the printed token. raylite stores only a hash of the token and cannot show it again.
     """
-    from raylite.router.client.background import background
+    from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
     with joined(data_dir):
@@ -190,7 +190,7 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
-    from raylite.router.client.background import background
+    from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
     with joined(data_dir):
@@ -209,7 +209,7 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
     HTTP gateways start to reject a revoked token within about 2 seconds. A gateway that cannot reach the registry (the
     actor that stores the tokens) keeps accepting the token until the gateway reconnects.
     """
-    from raylite.router.client.background import background
+    from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
     with joined(data_dir):

@@ -87,8 +87,8 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
+    from raylite.router.admin.matching import is_pattern
     from raylite.router.cli import migration_report
-    from raylite.router.client.matching import is_pattern
 
     with joined(data_dir) as session:
         if is_pattern(name):
@@ -120,8 +120,8 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
+    from raylite.router.admin.matching import is_pattern
     from raylite.router.cli import migration_report
-    from raylite.router.client.matching import is_pattern
 
     with joined(data_dir) as session:
         if is_pattern(name):

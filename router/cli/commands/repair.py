@@ -127,8 +127,8 @@ def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | No
     follower then rejoins the database. See docs/operations/recovery.md.
     """
     from raylite.actors.cluster import handles
-    from raylite.router.client import resolution
-    from raylite.router.client.background import background
+    from raylite.router.admin import resolution
+    from raylite.router.execution.background import background
 
     rows: list[dict[str, object]] = []
     with joined(data_dir):
@@ -222,8 +222,8 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
     continues in the background, and you can repeat the command. See docs/operations/draining.md.
     """
+    from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.cli.progress import steps
-    from raylite.router.client.draining import drain_node, undrain_node
 
     with joined(data_dir):
         if undo:

@@ -10,7 +10,7 @@ from typing import Final
 import click
 import msgspec
 
-from raylite.policies.transfer import Kind
+from raylite.policies.features.transfer import Kind
 from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     create_option,
@@ -23,7 +23,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.files import INPUT, OUTPUT
 from raylite.router.cli.help import Command
-from raylite.router.tables.formats import EXPORT_FORMATS, Format
+from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
 _TABLE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
@@ -108,7 +108,7 @@ def export(
     refused. Any other file name produces SQL.
     """
     from raylite.router.cli.progress import moving
-    from raylite.router.transfer.pipes import descriptor_of
+    from raylite.router.features.files.transfer.pipes import descriptor_of
 
     with joined(data_dir) as session:
         database = session.connect(name, create=False, region=region)

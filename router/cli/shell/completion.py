@@ -12,9 +12,9 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion, Path
 from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
+from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.query import OwnSql
-from raylite.policies.sql_tokens import Token, TokenKind, tokens
-from raylite.policies.vectors import NOT_INTERNAL
+from raylite.policies.sql.tokens import Token, TokenKind, tokens
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
 from raylite.router.client.sync import Database

@@ -7,17 +7,17 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
 from raylite.policies.query import Answer, OwnSql, Value
 from raylite.policies.session import ALWAYS_PRIMARY
-from raylite.policies.sql_tokens import main_keyword
-from raylite.router.client.session_order import SessionAsker
+from raylite.policies.sql.tokens import main_keyword
 from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors as dbapi_errors
 from raylite.router.dbapi.connection import Connection
 from raylite.router.dbapi.cursor import Cursor
+from raylite.router.execution.session_order import SessionAsker
 
 _NEVER_WRITE: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})
 _COMMITS: Final = frozenset({"COMMIT", "END", "RELEASE"})

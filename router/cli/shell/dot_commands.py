@@ -20,8 +20,8 @@ from rich.cells import cell_len
 
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.sql_tokens import statement_end
-from raylite.policies.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.sql.tokens import statement_end
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.progress import moving
 from raylite.router.cli.rendering import MODES
@@ -31,7 +31,7 @@ from raylite.router.cli.shell.script import read_lines
 from raylite.router.cli.wording import counted
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.transfer.input_files import read_utf8
+from raylite.router.features.files.transfer.input_files import read_utf8
 
 if TYPE_CHECKING:
     from raylite.router.cli.shell.interpreter import Interpreter

@@ -10,7 +10,7 @@ from typing import Final
 from rich.cells import cell_len
 
 from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
-from raylite.policies.sql_tokens import is_empty
+from raylite.policies.sql.tokens import is_empty
 from raylite.router.cli.commands.common import FAILED, REFUSED
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.rendering import Row

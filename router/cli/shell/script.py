@@ -8,7 +8,7 @@ from typing import IO, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
-from raylite.policies.sql_tokens import TokenKind, is_empty, statement_end, tokens, tokens_of
+from raylite.policies.sql.tokens import TokenKind, is_empty, statement_end, tokens, tokens_of
 
 _MAY_END_STATEMENT: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
 """Only such a line starts a search for the ends of statements, so a long statement is not scanned for every line."""

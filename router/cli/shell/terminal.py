@@ -16,7 +16,7 @@ from prompt_toolkit.lexers import Lexer
 from prompt_toolkit.output import create_output
 from prompt_toolkit.styles import Style
 
-from raylite.policies.sql_tokens import TokenKind, tokens
+from raylite.policies.sql.tokens import TokenKind, tokens
 from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import TransactionState

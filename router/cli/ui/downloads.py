@@ -18,7 +18,7 @@ from nicegui import ui
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from raylite.router.cli.ui.parts import tried
-from raylite.router.tables.writers import CsvWriter, JsonWriter, Rows, Writer
+from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, Writer
 
 ROUTE: Final = "/download/{token}"
 SPREADSHEET: Final = "CSV for spreadsheets"

@@ -11,7 +11,7 @@ from typing import Final
 
 from nicegui import ui
 
-from raylite.policies.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
 from raylite.router.cli.ui.parts import action, table_select, toolbar, tried

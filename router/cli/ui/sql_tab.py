@@ -18,8 +18,8 @@ from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.parts import action, show_problems, toolbar
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.cli.wording import counted
-from raylite.router.client.results import Result
 from raylite.router.client.sync import Database
+from raylite.router.execution.results import Result
 
 _FIRST_QUERY: Final = "SELECT name, sql FROM sqlite_schema"
 

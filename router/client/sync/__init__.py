@@ -6,11 +6,11 @@ Any thread may call it. Ctrl-C ends the wait, but a write that was already sent 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raylite.router.client.background import background
 from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.session import Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
+from raylite.router.execution.background import background
 
 if TYPE_CHECKING:
     from raylite.router.client.sync.database import Database

@@ -11,12 +11,12 @@ from raylite.policies import limits
 from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
-from raylite.router.client.askers import Asker
-from raylite.router.client.background import background
-from raylite.router.client.calls.asker import FunctionAsker, run_unsuspended
-from raylite.router.client.parameters import counted, seconds_of
-from raylite.router.client.results import Asked
 from raylite.router.client.sessions import TransactionAsker
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.background import background
+from raylite.router.execution.parameters import counted, seconds_of
+from raylite.router.execution.results import Asked
+from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")

@@ -7,29 +7,29 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
-from raylite.actors import machine
-from raylite.actors.machine import boottime
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import TransactionLost
+from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.query import Mode
 from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.policies.status import Restored, TimeSpan, Verified
-from raylite.policies.vectors import VectorIndex
-from raylite.router.client.background import background
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.client.moments import Moment
-from raylite.router.client.parameters import checked, seconds_of
-from raylite.router.client.results import Result, results_of
 from raylite.router.client.sync.base import run_read_only
-from raylite.router.client.sync.calls import Calls
-from raylite.router.client.sync.feed import Feed
 from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.session import Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.tables.options import Loaded
-from raylite.router.transfer.moving import Exported, ImportedFile, Watch
+from raylite.router.execution.background import background
+from raylite.router.execution.parameters import checked, seconds_of
+from raylite.router.execution.results import Result, results_of
+from raylite.router.features.calls.sync import Calls
+from raylite.router.features.feed.sync import Feed
+from raylite.router.features.files.tables.options import Loaded
+from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Watch
 
 T = TypeVar("T")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raylite.router.client.results import Result
 from raylite.router.client.statements import AsyncPast
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
+from raylite.router.execution.results import Result
 
 
 class Past(Queries):

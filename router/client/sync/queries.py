@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from raylite.policies.query import Mode
-from raylite.router.client.parameters import Parameters, bound, checked, listed
-from raylite.router.client.results import Result
 from raylite.router.client.statements import AsyncStatement, batch_of
 from raylite.router.client.sync.base import Blocking
 from raylite.router.client.sync.statement import Statement
-from raylite.router.client.vector_search import explaining, search_statement
+from raylite.router.execution.parameters import Parameters, bound, checked, listed
+from raylite.router.execution.results import Result
+from raylite.router.features.vectors.search import explaining, search_statement
 
 
 class Queries(Blocking):

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.deprecated import answer_mode
-from raylite.router.client.results import Result
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import LEAST_SECONDS
-from raylite.router.client.sync.calls import Calls
-from raylite.router.client.sync.feed import FeedReads
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
+from raylite.router.execution.results import Result
+from raylite.router.features.calls.sync import Calls
+from raylite.router.features.feed.sync import FeedReads
 
 
 class Session(FeedReads, Calls):

@@ -6,15 +6,15 @@ from collections.abc import Iterable
 from functools import partial
 from typing import overload
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.policies.query import Mode, Value
-from raylite.router.client.background import background
-from raylite.router.client.cursors import RowStream
-from raylite.router.client.live_queries import LiveQuery
-from raylite.router.client.parameters import Bindable, Parameters, with_rows
-from raylite.router.client.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
 from raylite.router.client.statements import AsyncStatement
 from raylite.router.client.sync.base import LEAST_SECONDS, Blocking
+from raylite.router.execution.background import background
+from raylite.router.execution.cursors import RowStream
+from raylite.router.execution.parameters import Bindable, Parameters, with_rows
+from raylite.router.execution.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
+from raylite.router.features.live.queries import LiveQuery
 
 
 class Statement(Blocking):

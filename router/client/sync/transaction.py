@@ -11,12 +11,12 @@ from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
-from raylite.router.client.background import background
-from raylite.router.client.results import Result
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.base import call_soon
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
+from raylite.router.execution.background import background
+from raylite.router.execution.results import Result
 
 
 class Transaction(Queries):

@@ -19,7 +19,7 @@ import pytest
 import raylite
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies.tokens import Scope
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway, tokens
 
 HERE = Path(__file__).parent

@@ -11,7 +11,7 @@ from tests.compat.clients.conftest import HERE, Gateways, free_port, node
 
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies.bookmark import Bookmark
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
 
 

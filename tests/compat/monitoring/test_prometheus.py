@@ -22,7 +22,7 @@ from tests.small_mount import SmallMount, small_mount
 
 import raylite
 from raylite.router.cli.cluster import free_ports
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
 DAILY = "cold_verified_age"

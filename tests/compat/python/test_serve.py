@@ -21,7 +21,7 @@ import raylite
 from raylite import http
 from raylite.actors.cluster import nodes
 from raylite.policies.tokens import Scope
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 from raylite.router.gateway import tokens
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

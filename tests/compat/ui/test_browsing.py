@@ -18,8 +18,8 @@ from raylite.actors.cluster.listing import fetch_page
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.serving import application
 from raylite.router.cli.ui.watched import Watched
-from raylite.router.client.background import background
 from raylite.router.client.process import process
+from raylite.router.execution.background import background
 
 pytestmark = [
     pytest.mark.timeout(600),

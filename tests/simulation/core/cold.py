@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.core.copies import DatabaseFile
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.piece import Piece, decode_header, notes_of
+from raylite.actors.core.chunk import Piece, decode_header, notes_of
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:

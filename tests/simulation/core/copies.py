@@ -9,8 +9,8 @@ from __future__ import annotations
 import msgspec
 from tests.simulation.core.entries import State, changes
 
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark
 
 

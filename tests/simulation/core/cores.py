@@ -12,10 +12,10 @@ from tests.simulation.core.followers import FollowerProcess
 from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
+from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import describe as describe_one
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.core.piece import Piece
-from raylite.actors.core.piece import describe as describe_one
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.replica import ReplicaLog
 from raylite.policies.bookmark import Bookmark

@@ -9,6 +9,7 @@ from random import Random
 import msgspec
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.log_effects import (
     Store,
     StoreBase,
@@ -21,7 +22,6 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Base, LogIndex
-from raylite.actors.core.piece import Piece
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Members
 

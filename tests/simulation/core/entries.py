@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from raylite.actors.core.chunk import Header, Kind, Pages, Piece, decode_pages, encode, encode_members
 from raylite.actors.core.idempotency import KEY_BYTES, encode_notes
-from raylite.actors.core.piece import Header, Kind, Pages, Piece, decode_pages, encode, encode_members
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members

@@ -11,9 +11,9 @@ from tests.simulation.core.cores import describe
 
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
+from raylite.actors.core.chunk import Piece, decode_header
 from raylite.actors.core.log_effects import Store, StoreBase
 from raylite.actors.core.log_index import Base, LogIndex
-from raylite.actors.core.piece import Piece, decode_header
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.quorum import Member, Members
 

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.piece import decode_header, notes_of
+from raylite.actors.core.chunk import decode_header, notes_of
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import RETRY_SECONDS
 

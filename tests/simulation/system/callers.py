@@ -10,7 +10,7 @@ from tests.simulation.system import function_processes
 from tests.simulation.system.system import REGIONS, System
 from tests.simulation.system.workload import Violation, prepared
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, Error
 

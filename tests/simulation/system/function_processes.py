@@ -6,10 +6,10 @@ import pickle
 import signal
 from collections import Counter
 
-from raylite.actors import machine
-from raylite.actors.calls.process import POLL_SECONDS
-from raylite.actors.calls.protocol import TO_PROCESS, Channel, Ready
-from raylite.router.client.calls.runner import Runner
+from raylite.actors.features.calls.process import POLL_SECONDS
+from raylite.actors.features.calls.protocol import TO_PROCESS, Channel, Ready
+from raylite.actors.platform import machine
+from raylite.router.features.calls.runner import Runner
 
 START_SECONDS = 0.3
 started: list[SimulatedChild] = []
@@ -27,7 +27,7 @@ def lateness(is_idle: bool) -> float:
 
 
 class SimulatedChild:
-    """See `raylite.actors.calls.process.Child`. It is paused and killed with the process that started it."""
+    """See `raylite.actors.features.calls.process.Child`. It is paused and killed with the process that started it."""
 
     def __init__(self, config):
         self.status, self.is_idle = None, True

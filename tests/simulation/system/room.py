@@ -26,12 +26,12 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS
 from tests.simulation.system.system import System
 
-from raylite.actors import log as event_log
-from raylite.actors import machine
-from raylite.actors.calls import process as function_process
 from raylite.actors.cold.object_store import OPENERS
-from raylite.actors.replica import near
-from raylite.actors.replica.near import NearCopy
+from raylite.actors.features.calls import process as function_process
+from raylite.actors.platform import log as event_log
+from raylite.actors.platform import machine
+from raylite.actors.replica import in_process
+from raylite.actors.replica.in_process import NearCopy
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
@@ -117,7 +117,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         limits.HANDOFF_SECONDS = SHORT_HANDOFF_SECONDS
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
-    near.this_boot = lambda: bytes(36)
+    in_process.this_boot = lambda: bytes(36)
     function_process.start = SimulatedChild
     NearCopy.find = _found  # type: ignore[method-assign]
     NearCopy.read = _read_and_released  # type: ignore[assignment, method-assign]

@@ -21,28 +21,28 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS, Bucket
 from tests.unit.log_disk import Disk
 
-from raylite.actors import machine
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cold import marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.host.host import Host
+from raylite.actors.platform import machine
+from raylite.actors.ports.cluster import Survey, Whereabouts
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.ports import Survey, Whereabouts
 from raylite.actors.registry.registry import Registry
-from raylite.actors.registry.routing import Routing
 from raylite.actors.replica.replica import Replica
-from raylite.actors.rpc import NOT_RUNNING
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service.rpc import NOT_RUNNING
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.system import (
     REGISTRY,
     REGISTRY_DATABASE,

@@ -14,12 +14,11 @@ from tests.simulation.system.helpers import core_of, insert, played, until, used
 from tests.simulation.system.room import play
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
-from raylite.actors.calls import process
-from raylite.actors.primary.call_group import CallGroup
+from raylite.actors.features.calls import process
+from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.platform import machine
 from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
-from raylite.policies.calls import PYTHON, Call, label
 from raylite.policies.config import Config
 from raylite.policies.errors import (
     Cancelled,
@@ -33,9 +32,10 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies.features.calls import PYTHON, Call, label
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement
 from raylite.policies.system import primary_name
-from raylite.router.client.calls.pickling import dump_request
+from raylite.router.features.calls.pickling import dump_request
 
 SHARED = Config(placement="shared", hosts_per_node=1)
 

@@ -24,8 +24,8 @@ from tests.simulation.system import (
     test_transactions,
     test_writes,
 )
-from tests.unit.actors.primary import test_file as primary_file
-from tests.unit.actors.primary.test_file import Copy
+from tests.unit.actors.writer import test_file as primary_file
+from tests.unit.actors.writer.test_file import Copy
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Membership
@@ -34,27 +34,28 @@ from raylite.actors.core.log_effects import StoreFounded
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.takeover import Takeover
-from raylite.actors.machine import boottime, wall_us
+from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.features.calls.recording import Recording
+from raylite.actors.features.feed.recorder import Recorder
+from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.call_group import CallGroup
-from raylite.actors.primary.call_recording import Recording
-from raylite.actors.primary.checkpointer import Checkpointer
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.primary.hand_over import HandOver
 from raylite.actors.primary.primary import Primary
-from raylite.actors.primary.transactions import Transactions
-from raylite.actors.primary.write_request import WriteRequest
-from raylite.actors.primary.writer import Writer
-from raylite.actors.registry.audit import FollowerAudit
-from raylite.actors.registry.followers import Enlistment, base_of
+from raylite.actors.registry.repair.audit import FollowerAudit
+from raylite.actors.registry.supervision.followers import Enlistment, base_of
 from raylite.actors.replica import copy as replica_copy
-from raylite.actors.sqlite.feed_recorder import Recorder
-from raylite.actors.sqlite.read_pool import ReadPool
-from raylite.policies import hints, limits
+from raylite.actors.scheduler.read_pool import ReadPool
+from raylite.actors.writer.checkpointer import Checkpointer
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.request import WriteRequest
+from raylite.actors.writer.transactions import Transactions
+from raylite.actors.writer.writer import Writer
+from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.quorum import Members
+from raylite.policies.sql import hints
 
 Patch = pytest.MonkeyPatch
 

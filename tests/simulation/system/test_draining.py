@@ -13,14 +13,14 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.cold import prefetch
-from raylite.actors.machine import boottime
-from raylite.actors.registry.audit import followers_of
+from raylite.actors.platform.machine import boottime
+from raylite.actors.registry.repair.audit import followers_of
 from raylite.policies import limits
-from raylite.policies.draining import DrainStatus
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
+from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.status import BLOCKED
 from raylite.policies.system import REGISTRY, ROUTING
-from raylite.router.client.draining import next_status
+from raylite.router.admin.draining import next_status
 
 NODE, FOLLOWER = "node-0", "follower:0"
 

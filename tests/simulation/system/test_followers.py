@@ -20,10 +20,10 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
 from raylite.actors.core.primary import Phase
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.log_store import StoredLogs
+from raylite.actors.platform import machine
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.errors import (

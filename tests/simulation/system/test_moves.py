@@ -12,11 +12,11 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_draining import NODE, drained, hibernate, populated
 from tests.simulation.system.test_placement import ask, created
 
-from raylite.actors.primary import imports
-from raylite.actors.primary.file import PrimaryFile
+from raylite.actors.features.files import imports
+from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
-from raylite.router.transfer.moving import Way
+from raylite.router.features.files.transfer.moving import Way
 
 PRIMARY = "primary:shop"
 

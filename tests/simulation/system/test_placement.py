@@ -11,17 +11,22 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.host import load
 from raylite.actors.host.host import BUFFER_BYTES
-from raylite.actors.primary.file import PrimaryFile
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry import audit, balancer, hibernation, overview
-from raylite.actors.registry.followers import Enlistment
-from raylite.actors.registry.moves import Moves
-from raylite.actors.registry.reconciler import Reconciler
+from raylite.actors.registry import overview
+from raylite.actors.registry.lifecycle import hibernation
+from raylite.actors.registry.placement import balancer
+from raylite.actors.registry.placement.moves import Moves
+from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.repair import audit
+from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.actors.storage.directory import Directory
-from raylite.policies import host_placement, limits, promotion
+from raylite.actors.writer.file import PrimaryFile
+from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.placement import hosts as host_placement
+from raylite.policies.placement import promotion
 from raylite.policies.system import REGISTRY, primary_name
 
 SHARED = Config(placement="shared")

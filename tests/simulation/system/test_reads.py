@@ -18,7 +18,7 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
 from raylite.policies.errors import Error

@@ -24,8 +24,8 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
 from raylite.actors.core.entry_writer import EntryWriter
+from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry

@@ -21,10 +21,10 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
-from raylite.actors.registry.catalogue import Catalogue
-from raylite.actors.registry.followers import Enlistment
+from raylite.actors.platform import machine
+from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.registry import Registry
+from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import (

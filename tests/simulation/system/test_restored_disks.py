@@ -14,11 +14,11 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import Retention
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.registry import removal
+from raylite.actors.registry.lifecycle import removal
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotPrimary, Unreachable
 from raylite.policies.system import REGISTRY
-from raylite.router.client.resolution import resolve
+from raylite.router.admin.resolution import resolve
 
 PRIMARY = "primary:shop"
 

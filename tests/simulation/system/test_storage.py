@@ -21,8 +21,8 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.primary.file import PrimaryFile
-from raylite.actors.primary.wal_reader import WalReader
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config

@@ -10,7 +10,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.cluster.founding import Holding
 from raylite.actors.cluster.survey import place
-from raylite.actors.registry.ports import Survey
+from raylite.actors.ports.cluster import Survey
 from raylite.policies.system import REGISTRY, NodeGoal
 
 UNHELD = "node-5"

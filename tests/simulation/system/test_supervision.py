@@ -8,7 +8,8 @@ import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_placement import SHARED, ask, created, dedicated, guests, one_slot
 
-from raylite.actors.registry import reconciler, restarts
+from raylite.actors.registry.placement import reconciler
+from raylite.actors.registry.supervision import restarts
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.restarts import Cause

@@ -10,7 +10,7 @@ from tests.simulation.system.helpers import insert, rows, used
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
 from raylite.policies.system import primary_name
 from raylite.router.client.sessions import AsyncTransaction

@@ -9,11 +9,11 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_reads import delay_reads
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
+from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.platform import machine
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import Tracer
-from raylite.actors.watchers import Watchers
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config

@@ -20,13 +20,13 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.primary.file import PrimaryFile, Ran
-from raylite.actors.primary.relay import Relay
-from raylite.actors.primary.wal_reader import Commit, WalReader
+from raylite.actors.primary.replicator import Relay
 from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.wal_reader import Commit, WalReader
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import (

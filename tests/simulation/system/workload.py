@@ -12,7 +12,7 @@ from random import Random
 
 from tests.simulation.system.system import REGIONS, Driver
 
-from raylite.actors import machine
+from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
 from raylite.policies.system import REGISTRY, primary_name

@@ -6,7 +6,7 @@ import ast
 from pathlib import Path
 
 from raylite.policies import limits
-from raylite.policies.placement import tolerated_nodes
+from raylite.policies.placement.followers import tolerated_nodes
 from raylite.policies.system import Site
 
 

@@ -11,7 +11,7 @@ import pytest
 from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cluster.system import cold_address
 from raylite.actors.follower.ownership import Owner
-from raylite.actors.service import node_directory
+from raylite.actors.service.service import node_directory
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import checked_retention

@@ -14,9 +14,9 @@ from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.cluster.survey import doubles, followers_of, next_number, place, without_foreign
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
+from raylite.policies.placement.storage_nodes import SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.storage_nodes import SurveyScope
 from raylite.policies.system import (
     RECORD_VERSION,
     Node,

@@ -7,12 +7,12 @@ import pytest
 from obstore.store import S3Store
 from tests.unit.cold_world import DATABASE, Log, MemoryStore, new_run
 
-from raylite.actors import machine
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.object_store import ObjectStore
 from raylite.actors.cold.rebuild import Rescue
+from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable
 

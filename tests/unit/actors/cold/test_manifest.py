@@ -17,7 +17,7 @@ from raylite.actors.cold.manifest import MAGIC, ChunkRef, Manifest, State, Tail,
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import Contents, cut, decode_contents
-from raylite.actors.core.piece import Header, Kind, Pages, encode
+from raylite.actors.core.chunk import Header, Kind, Pages, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members

@@ -11,8 +11,8 @@ import pytest
 from raylite.actors.cold import connections, marker, pools
 from raylite.actors.cold.access import Access, Worker
 from raylite.actors.cold.folder import open_store
-from raylite.actors.executor import DaemonExecutor
-from raylite.actors.lane import Lane
+from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.lane import Lane
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 

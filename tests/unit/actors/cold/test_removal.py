@@ -33,7 +33,7 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import folder, pin_name
 from raylite.actors.cold.retention import Retention, remove, strays
 from raylite.actors.core import messages as m
-from raylite.actors.registry.removal import ColdRemoval, Removal
+from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry, Fork

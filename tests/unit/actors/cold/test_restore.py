@@ -27,7 +27,6 @@ from tests.unit.cold_world import (
 from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.s3_server import Server
 
-from raylite.actors import machine
 from raylite.actors.cold.archive import Archive, Plan
 from raylite.actors.cold.boot import advance, advance_to
 from raylite.actors.cold.chain import Chain
@@ -39,7 +38,8 @@ from raylite.actors.cold.restore import ahead, restore, write
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.cold.timeline import find
-from raylite.actors.core.piece import Header, Kind, Pages, encode
+from raylite.actors.core.chunk import Header, Kind, Pages, encode
+from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import RealFiles

@@ -23,7 +23,7 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.segment import MAGIC, Contents, Segment, cut, decode
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.piece import Header, Kind, Pages, describe_all, encode
+from raylite.actors.core.chunk import Header, Kind, Pages, describe_all, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
@@ -217,7 +217,7 @@ def test_an_envelope_of_a_later_version_is_refused(small: tuple[Segment, list[by
 
 def test_piece_of_a_later_version_is_not_taken_for_damage():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylite.actors.core.piece.VERSION", 9)
+        patch.setattr("raylite.actors.core.chunk.VERSION", 9)
         later = cut(DATABASE, origin(DATABASE), [b"\x09" + piece(1, 1, 0, last=True, time_us=1)[1:]])
     with pytest.raises(UnsupportedVersion, match="version 9"):
         decode(later.data, "here")

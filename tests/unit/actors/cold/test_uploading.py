@@ -17,8 +17,8 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.upload_schedule import Cut, Look, Uploading
 from raylite.actors.cold.uploader import Uploader, until_set_back
+from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.core.piece import describe_all
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.limits import (

@@ -8,10 +8,10 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import Piece, describe
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreConfirmed, StoreCut, StoreGaveUp, StorePiece, StorePromise
 from raylite.actors.core.log_index import Base, LogIndex
-from raylite.actors.core.piece import Piece, describe
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
 

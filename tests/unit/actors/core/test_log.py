@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
+from raylite.actors.core.chunk import Kind, Piece
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_index import Location, LogIndex
-from raylite.actors.core.piece import Kind, Piece
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members

@@ -8,7 +8,7 @@ from tests.scenarios.names import DATABASE, Entries
 
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.core.piece import Piece, describe
+from raylite.actors.core.chunk import Piece, describe
 from raylite.policies.bookmark import Bookmark
 
 LOGS = ["1/1", "1/2*2", "1/3"], ["2/2", "2/3", "2/4*3"], ["3/3", "3/4", "3/5"]

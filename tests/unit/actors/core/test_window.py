@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.piece import Kind, Piece
+from raylite.actors.core.chunk import Kind, Piece
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark, origin
 

@@ -18,8 +18,8 @@ from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreDropped
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
-from raylite.actors.registry.catalogue import Catalogue
-from raylite.actors.registry.removal import Removal
+from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.lifecycle.removal import Removal
 from raylite.actors.storage.directory import Directory, Leftovers, remove_copies
 from raylite.actors.storage.files import RealFiles
 from raylite.policies import limits

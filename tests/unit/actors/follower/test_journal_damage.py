@@ -10,9 +10,9 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, place_of
 
+from raylite.actors.core.chunk import Header, Kind, Pages, describe, encode
 from raylite.actors.core.log_effects import StoreDropped, StorePiece, StorePromise
 from raylite.actors.core.log_index import Location
-from raylite.actors.core.piece import Header, Kind, Pages, describe, encode
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import HEAD_BYTES, Encoder, Record, StoreJoined, take_apart
 from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, numbers, path_of

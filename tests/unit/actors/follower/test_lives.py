@@ -12,9 +12,9 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DATABASES, entry, piece_of
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.log_effects import StorePiece
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import describe_all
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin

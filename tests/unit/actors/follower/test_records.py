@@ -9,6 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raylite.actors.core.chunk import Kind as PieceKind
+from raylite.actors.core.chunk import Piece
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreConfirmed,
@@ -20,8 +22,6 @@ from raylite.actors.core.log_effects import (
     StorePromise,
 )
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.piece import Kind as PieceKind
-from raylite.actors.core.piece import Piece
 from raylite.actors.follower.records import (
     PLACE_BYTES,
     SYNCED,

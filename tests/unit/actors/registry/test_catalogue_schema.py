@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
-from raylite.actors.registry.catalogue import Deleted, Former
-from raylite.actors.registry.schema import MIGRATIONS, migrate
+from raylite.actors.registry.catalogue.catalogue import Deleted, Former
+from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
 from raylite.policies.quorum import Members
 

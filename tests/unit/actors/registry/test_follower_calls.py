@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.followers import FollowerCalls
+from raylite.actors.registry.supervision.followers import FollowerCalls
 from raylite.actors.stream.connection import Connection
 from raylite.policies.errors import Unreachable
 

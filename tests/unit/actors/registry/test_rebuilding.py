@@ -11,9 +11,9 @@ import pytest
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
+from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.core.piece import describe_all
-from raylite.actors.registry.rebuilding import Rebuilding, RemainingLogs
+from raylite.actors.registry.supervision.rebuilding import Rebuilding, RemainingLogs
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable

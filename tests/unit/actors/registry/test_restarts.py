@@ -7,7 +7,7 @@ import json
 import pytest
 from tests.unit.actors.registry.test_supervision import World
 
-from raylite.actors.registry import restarts
+from raylite.actors.registry.supervision import restarts
 from raylite.policies.restarts import Cause
 
 

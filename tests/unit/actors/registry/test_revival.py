@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.supervision import lease_is_over
+from raylite.actors.registry.supervision.supervisor import lease_is_over
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members

@@ -14,10 +14,10 @@ from tests.unit.cluster_world import FakeCluster
 from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry import liveness
-from raylite.actors.registry.followers import Surveyor
-from raylite.actors.registry.ports import Whereabouts
-from raylite.actors.registry.supervision import Supervision, registry_failure
+from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.registry.supervision import liveness
+from raylite.actors.registry.supervision.followers import Surveyor
+from raylite.actors.registry.supervision.supervisor import Supervision, registry_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry

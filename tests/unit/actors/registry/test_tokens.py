@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
-from raylite.actors.registry.tokens import TokenBook
+from raylite.actors.registry.catalogue.tokens import TokenBook
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
 from raylite.policies.tokens import Scope, Token, digest_of, parts_of, text_of, token_name

@@ -11,8 +11,8 @@ import pytest
 from tests.unit.replica_process import state_of
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_pieces, doomed
 
-from raylite.actors import machine
-from raylite.actors.core.piece import Kind
+from raylite.actors.core.chunk import Kind
+from raylite.actors.platform import machine
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from tests.unit.replica_process import state_of
 from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_pieces
 
-from raylite.actors.core.piece import decode_pages
+from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
     BLOCK_FRAMES,

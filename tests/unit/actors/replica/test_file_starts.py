@@ -12,7 +12,7 @@ import pytest
 from tests.unit.replica_process import check_of
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
-from raylite.actors.core.piece import decode_pages
+from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.machine import boottime
+from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.replica import ReplicaPast
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Unreachable

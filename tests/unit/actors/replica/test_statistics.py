@@ -8,14 +8,14 @@ import pytest
 from raylite.actors.core.replica import Publish
 from raylite.actors.replica import copy
 from raylite.actors.replica.read_counter import ReadCounter
-from raylite.actors.responses import Responder
+from raylite.actors.service.responses import Responder
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.read_counts import COUNTED_TEXTS
 from raylite.policies.status import ActorStatus, Tally, with_current_lag
-from raylite.router.client import read_reports
+from raylite.router.transport import read_reports
 
 
 def result(ms=0.01):

@@ -8,12 +8,12 @@ import apsw
 import msgspec
 import pytest
 
-from raylite.actors.machine import boottime
+from raylite.actors.features.files.load import LoadingEngine, opened
+from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart, Execution
-from raylite.actors.sqlite.load import LoadingEngine, opened
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config

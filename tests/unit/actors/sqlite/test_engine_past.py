@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch, run
 
+from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.load import opened
 from raylite.policies.errors import Corrupt, Error, StatementError
 
 

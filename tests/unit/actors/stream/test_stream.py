@@ -12,9 +12,9 @@ from functools import partial
 import pytest
 from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on, until
 
-from raylite.actors import machine
 from raylite.actors.core.messages import Append, Appended, Inspect, Joined
-from raylite.actors.machine import Machine
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import Payload, to_failure
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
 from raylite.actors.stream.hello import Endpoint, Identity, derive_key

@@ -29,9 +29,9 @@ from raylite.policies.query import NEEDS_WRITER, Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.client import connecting, sync
-from raylite.router.client.background import Background
 from raylite.router.client.process import process
 from raylite.router.client.sync import Database
+from raylite.router.execution.background import Background
 
 SOON = 10.0
 """Seconds in which whatever a test waits for has certainly happened."""
@@ -325,7 +325,7 @@ def test_background_loop_closes_after_the_program_replaces_the_loop_policy() -> 
     """uvicorn 0.34 installs uvloop's policy when it starts."""
     program = """
 import asyncio, uvloop
-from raylite.router.client.background import background
+from raylite.router.execution.background import background
 background.run(asyncio.sleep(0))
 loop = background.loop
 asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())

@@ -1,1 +1,0 @@
-"""The processes in which a primary runs the functions of `Database.call`."""

@@ -1,0 +1,1 @@
+"""`Database.call`: runs users' functions in child processes of the primary."""

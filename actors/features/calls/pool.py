@@ -1,0 +1,174 @@
+"""The warm processes in which a dedicated primary, or all guests of a host, run functions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.features.calls import process
+from raylite.actors.features.calls.process import POLL_SECONDS, Child, describe_exit
+from raylite.actors.features.calls.protocol import FROM_PROCESS, Channel
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.features.calls import Call
+
+User = Callable[[Error | None], None]
+"""Identifies a database. It is called with None to try `FunctionPool.take` again, or with why no process started."""
+
+_PROCESS: Final = "the process that runs functions"
+
+
+class FunctionProcess:
+    """A process that is ready for a function. One thread at a time may use it.
+
+    Attributes:
+        is_closed: Whether the process was killed.
+        started: A call that the process has started by itself, and that no `CallRun` serves yet.
+        resident_bytes: Its memory at the time `measured_at`.
+    """
+
+    def __init__(self, child: Child) -> None:
+        self.child, self.channel = child, Channel(child, FROM_PROCESS)
+        self.is_closed = False
+        self.started: Call | None = None
+        self.resident_bytes, self.measured_at = 0, 0.0
+
+    def close(self) -> int | None:
+        """See `Child.kill`."""
+        self.is_closed = True
+        return self.child.kill()
+
+
+class FunctionPool:
+    """Starts up to `size` processes on demand, and lends each to one database at a time.
+
+    A database takes a process only when its writer is free, and databases that wait take turns. All methods belong to
+    the event loop.
+    """
+
+    def __init__(self, config: Config, size: int) -> None:
+        self._config, self._size = config, size
+        self._loop = asyncio.get_running_loop()
+        self._idle: list[tuple[FunctionProcess, float]] = []
+        self._waiting: dict[User, None] = {}
+        self._offered: dict[User, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
+        self._processes = self._starting = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._is_stopped = False
+
+    def take(self, user: User) -> FunctionProcess | None:
+        """Return a process, which the user must `release`. If none is free, return None and call `user` later."""
+        if user in self._offered:
+            offered, timer = self._offered.pop(user)
+            timer.cancel()
+            return offered
+        while self._idle:
+            idle, _ = self._idle.pop()
+            if idle.child.is_alive():
+                return idle
+            self._discard(idle)
+        self._waiting[user] = None
+        self._start_if_needed()
+        return None
+
+    def release(self, used: FunctionProcess) -> None:
+        """Take a process back."""
+        if used.is_closed or self._is_stopped:
+            self._discard(used)
+            self._start_if_needed()
+        elif self._waiting:
+            user = next(iter(self._waiting))
+            del self._waiting[user]
+            # The user's writer may be busy, or held by a transaction for much longer.
+            self._offered[user] = used, self._loop.call_later(limits.SLOW_SECONDS, self.withdraw, user)
+            self._loop.call_soon(user, None)
+        else:
+            self._idle.append((used, boottime()))
+            if self._idle_timer is None:
+                self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle)
+
+    def withdraw(self, user: User) -> None:
+        """Stop waiting for a process, and pass on one that was reserved for the user."""
+        self._waiting.pop(user, None)
+        if user in self._offered:
+            offered, timer = self._offered.pop(user)
+            timer.cancel()
+            self.release(offered)
+
+    async def stop(self) -> None:
+        """End all processes. One that is in use ends when it is released. Safe to repeat."""
+        self._is_stopped = True
+        self._waiting.clear()
+        for user in [*self._offered]:
+            self.withdraw(user)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        while self._idle:
+            self._discard(self._idle.pop()[0])
+        deadline = boottime() + limits.STUCK_SECONDS
+        while self._starting and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _discard(self, ended: FunctionProcess) -> None:
+        ended.close()
+        self._processes -= 1
+
+    def _end_idle(self) -> None:
+        self._idle_timer, now = None, boottime()
+        while self._idle and self._idle[0][1] + limits.CALL_IDLE_SECONDS <= now + POLL_SECONDS:
+            self._discard(self._idle.pop(0)[0])
+        if self._idle:
+            seconds = self._idle[0][1] + limits.CALL_IDLE_SECONDS - now
+            self._idle_timer = self._loop.call_later(seconds, self._end_idle)
+
+    def _start_if_needed(self) -> None:
+        if self._is_stopped or self._starting >= len(self._waiting) or self._processes >= self._size:
+            return
+        self._processes += 1
+        self._starting += 1
+        try:
+            machine.here.thread(self._start, "function process")
+        except RuntimeError as error:
+            self._loop.call_soon(self._started, Unreachable(_PROCESS, f"it could not be started: {error}"))
+
+    def _start(self) -> None:
+        """Start a process and wait until it is ready. This runs on its own thread."""
+        outcome: FunctionProcess | Error
+        try:
+            outcome = self._ready(FunctionProcess(process.start(self._config)))
+        except OSError as error:
+            outcome = Unreachable(_PROCESS, f"it could not be started: {describe_cause(error)}")
+        try:
+            self._loop.call_soon_threadsafe(self._started, outcome)
+        except RuntimeError:  # the loop is closed
+            if isinstance(outcome, FunctionProcess):
+                outcome.close()
+
+    def _ready(self, new: FunctionProcess) -> FunctionProcess | Error:
+        deadline = boottime() + limits.START_SECONDS
+
+        def check() -> None:
+            if self._is_stopped or boottime() > deadline:
+                raise TimeoutError
+
+        with contextlib.suppress(OSError, EOFError, ValueError, Error):
+            new.channel.receive(check)
+            return new
+        reason = f"it ended with {describe_exit(new.close())} before it was ready"
+        return Unreachable(_PROCESS, reason, "See the primary's log in Ray for the process's output.")
+
+    def _started(self, outcome: FunctionProcess | Error) -> None:
+        self._starting -= 1
+        if isinstance(outcome, FunctionProcess):
+            self.release(outcome)
+            return
+        self._processes -= 1
+        if not self._processes:  # otherwise the waiting users get one of the others
+            waiting, self._waiting = self._waiting, {}
+            for user in waiting:
+                user(outcome)

@@ -1,0 +1,55 @@
+"""Records the SQL of a function, so that its group can repeat it after SQLite has rolled back the transaction."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.writer.file import PrimaryFile
+from raylite.policies import limits
+from raylite.policies.query import Query
+
+_ENCODER: Final = msgspec.msgpack.Encoder()
+_QUERY: Final = msgspec.msgpack.Decoder(Query)
+
+
+class Recording:
+    """Holds either every query of one call, or none. A recording that outgrows `room_bytes` is discarded.
+
+    A part of a recording would replay without an error, and the group would then commit only a part of the call.
+
+    Attributes:
+        size_bytes: The encoded size of the queries and their outcomes. It stops growing once it exceeds the room.
+    """
+
+    def __init__(self, room_bytes: int) -> None:
+        self._room_bytes, self.size_bytes = room_bytes, 0
+        self._steps: list[tuple[bytes, bytes]] | None = [] if room_bytes > 0 else None
+
+    def add(self, query: Query, execution: Execution) -> None:
+        """Record a query and its outcome."""
+        if self._steps is None:
+            return
+        encoded, observed = _ENCODER.encode(query), _observed(execution)
+        self._steps.append((encoded, observed))
+        self.size_bytes += len(encoded) + len(observed)
+        if self.size_bytes > self._room_bytes:
+            self._steps = None
+
+    def replay(self, file: PrimaryFile) -> bool:
+        """Repeat the queries in the open transaction. Return whether all of them ran, with the recorded outcomes."""
+        if self._steps is None:
+            return False
+        for encoded, observed in self._steps:
+            query = msgspec.structs.replace(_QUERY.decode(encoded), seconds=limits.CALL_SHARE_SECONDS)
+            if _observed(file.step(query)) != observed or not file.engine.is_open:
+                return False
+        return True
+
+
+def _observed(execution: Execution) -> bytes:
+    """Return what a function can conclude from a query. The encoding tells 1 from 1.0."""
+    results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
+    return _ENCODER.encode((results, repr(execution.error)))

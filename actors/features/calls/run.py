@@ -1,0 +1,262 @@
+"""One run of one function: the writer's thread serves its queries, and enforces its limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import apsw
+
+from raylite.actors.features.calls.pool import FunctionPool, FunctionProcess
+from raylite.actors.features.calls.process import POLL_SECONDS, describe_exit
+from raylite.actors.features.calls.protocol import QUICK_SECONDS, Finished, Invoke, Printed, Step
+from raylite.actors.features.calls.recording import Recording
+from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.cancellation import cancelled_queries
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.stream.codec import to_failure
+from raylite.actors.writer.file import PrimaryFile
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import (
+    Cancelled,
+    ConstraintError,
+    Error,
+    FunctionError,
+    Interrupted,
+    Invalid,
+    LimitExceeded,
+    PartlyApplied,
+    TransactionLost,
+)
+from raylite.policies.features.calls import Call, Returned
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta
+
+TRANSACTION: Final = b"calls"
+"""The id of the interactive transaction in which a group of calls runs."""
+_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
+_TRUNCATED: Final = b"\n[raylite discarded the function's further output]\n"
+_TIME_ADVICE: Final = (
+    "A function can run until its call times out, and for at most the `transaction_seconds` setting. "
+    "Other writes wait meanwhile, so move slow work out of the function."
+)
+_MEMORY_ADVICE: Final = "Process less data in each call, or raise the `function_memory_bytes` setting."
+
+
+@dataclass(frozen=True, slots=True)
+class CallSite:
+    """Where functions run: a database, its primary's name and region, and the processes that it may use."""
+
+    database: str
+    actor: str
+    region: str
+    config: Config
+    pool: FunctionPool
+
+
+class Evicted(Exception):
+    """A function was stopped, because other calls have waited too long for their shared commit."""
+
+
+class CallRun:
+    """Runs a call in a savepoint of the open transaction. Everything here belongs to the writer's thread.
+
+    Args:
+        call: The call.
+        site: Its database.
+        file: The database's file.
+        process: The process that runs the function. It is killed unless the function ends by itself.
+        recording: Receives every query and its outcome, except one that ended the transaction.
+        refusal: Why the function may not write, if so.
+        is_interrupted: Returns whether the primary is stopping.
+
+    Attributes:
+        keeps: Whether the call's savepoint was released rather than rolled back.
+    """
+
+    def __init__(
+        self,
+        call: Call,
+        site: CallSite,
+        file: PrimaryFile,
+        process: FunctionProcess,
+        recording: Recording,
+        refusal: Error | None,
+        is_interrupted: Callable[[], bool],
+    ) -> None:
+        self.call, self._site, self._file, self._process = call, site, file, process
+        self.recording, self._refusal, self._is_interrupted = recording, refusal, is_interrupted
+        self.keeps = self._wrote = False
+        self._recalls = call.recalls or (0, 0)
+        self._output = bytearray(), bytearray()
+        self._started_at = self._ends_at = self._evict_at = 0.0
+        self._fatal: Error | None = None
+        self._rolled_back_by: Error | None = None
+        self._sql_ms = 0.0
+        self._changes = self._rows_read = self._rows_written = 0
+
+    def run(self, deadline: float, evict_at: float, following: Call | None) -> Execution:
+        """Run the function, and return the outcome that it has if the transaction commits.
+
+        Args:
+            deadline: When the call times out.
+            evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
+            following: The next call of the group, which is offered to the process.
+        """
+        self._started_at, self._evict_at = boottime(), evict_at
+        self._ends_at = min(deadline, self._started_at + self._site.config.transaction_seconds)
+        engine = self._file.engine
+        try:
+            engine.begin_call(self.call)
+            try:
+                pickled, error = self._conclude(self._converse(following))
+            finally:
+                engine.end_call(keep=self.keeps)
+        except Error as raised:
+            pickled, error, self.keeps = b"", raised.with_traceback(None), False
+        wrote = self.keeps and self._wrote
+        meta = StatementMeta(
+            self._sql_ms, self._changes, self._recalls[0], wrote, engine.known_bytes, self._rows_read,
+            self._rows_written, self._recalls[1],
+        )  # fmt: skip
+        return Execution([Returned(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
+
+    def _converse(self, following: Call | None) -> Finished:
+        """Serve the function until it ends."""
+        call, channel = self.call, self._process.channel
+        is_started, self._process.started = self._process.started is call, None
+        offer = () if following is None else (self._invoke(following, following.seconds),)
+        try:
+            if not is_started:
+                channel.send(self._invoke(call, self._ends_at - self._started_at), check=self._check)
+            while not isinstance(message := channel.receive(self._check), Finished):
+                if isinstance(message, Step) and message.mode in _MODES:
+                    response = self._step(message)
+                    self._check()
+                    channel.send(*offer, response, check=self._check)
+                    offer = ()
+                elif isinstance(message, Printed):
+                    self._add_output(message)
+                    self._check()
+                else:
+                    raise ValueError(f"unexpected {type(message).__name__}")
+            self._inspect_process(message)
+            self._process.started = following if message.continues else None
+        except (OSError, EOFError):
+            reason = f"did not return, because its process ended with {describe_exit(self._process.close())}"
+            self._check_time(boottime())  # the process ends itself if the primary is paused past the deadline
+            raise FunctionError(call.function, reason) from None
+        except (ValueError, RecursionError) as error:
+            self._process.close()
+            raise FunctionError(call.function, f"corrupted the connection to its process: {error}") from None
+        except BaseException:
+            self._process.close()
+            raise
+        return message
+
+    def _invoke(self, call: Call, seconds: float) -> Invoke:
+        recalls = call.recalls or (0, 0)
+        return Invoke(
+            self._site.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
+        )
+
+    def _step(self, step: Step) -> Answer | Failure:
+        if self._fatal is not None:
+            return to_failure(self._fatal)
+        if self._rolled_back_by is not None:
+            reason = f"a statement failed: {self._rolled_back_by.summary}"
+            return to_failure(TransactionLost(self._site.database, reason))
+        call, now = self.call, boottime()
+        seconds = min(self._ends_at - now, self._evict_at - now, step.seconds)
+        query = Query(
+            call.database, step.mode, step.statements, "", seconds, number=call.number, transaction=TRANSACTION,
+            step=1, recalls=step.recalls,
+        )  # fmt: skip
+        execution = self._file.step(query, self._refusal)
+        if self._file.engine.is_open:
+            self.recording.add(query, execution)
+        if (error := execution.error) is None:
+            self._wrote = self._wrote or execution.wrote
+            for rows in execution.results:
+                self._count(rows)
+            return Answer(execution.results, "", self._site.actor, self._site.region, True, execution.wrote)
+        if isinstance(error, TransactionLost):  # not the function's fault, so the client retries
+            self._fatal = Interrupted("the function's transaction")
+        elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
+            self._fatal = error
+        elif not self._file.engine.is_open:
+            self._rolled_back_by = error
+        return to_failure(error)
+
+    def _count(self, rows: Rows) -> None:
+        meta = rows.meta
+        self._sql_ms += meta.duration_ms
+        self._changes += meta.changes
+        self._rows_read += meta.rows_read or 0
+        self._rows_written += meta.rows_written or 0
+
+    def _add_output(self, printed: Printed) -> None:
+        room = limits.CALL_OUTPUT_BYTES - sum(map(len, self._output))
+        if room >= 0:
+            output = self._output[printed.is_stderr]
+            output += printed.data if len(printed.data) <= room else printed.data[:room] + _TRUNCATED
+
+    def _conclude(self, finished: Finished) -> tuple[bytes, Error | None]:
+        """Decide whether the call keeps its writes. Return its pickle and the function's failure, or raise."""
+        if self._fatal is not None:
+            raise self._fatal
+        size, limit = len(finished.pickled), self._site.config.result_bytes
+        if finished.failure is None and size > limit:
+            raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
+        if finished.commits and self._rolled_back_by is not None:
+            raise self._rolled_back_by
+        if finished.commits and self._file.engine.violates_foreign_key:
+            raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
+        self.keeps, self._recalls = finished.commits, finished.recalls
+        if finished.failure is None:
+            return finished.pickled, None
+        error = FunctionError(self.call.function, *finished.failure)
+        if self.keeps and self._wrote:
+            kept = "The function had called `commit`, so its writes were committed."
+            return finished.pickled, PartlyApplied(type(error).__name__, error.summary, kept)
+        return finished.pickled, error
+
+    # Limits
+
+    def _check(self) -> None:
+        """Raise if the function must stop."""
+        if self._is_interrupted():
+            raise Interrupted("the function")
+        if self.call.number in cancelled_queries:
+            raise Cancelled(f"the function {self.call.function}")
+        now = boottime()
+        self._check_time(now)
+        if now >= self._evict_at:
+            raise Evicted
+        if now >= self._process.measured_at + POLL_SECONDS:
+            self._check_memory(now)
+
+    def _check_time(self, now: float) -> None:
+        if now >= self._ends_at:
+            took, allowed = round(now - self._started_at, 3), round(self._ends_at - self._started_at, 3)
+            what = f"the run time of the function {self.call.function}"
+            raise LimitExceeded(what, took, allowed, "seconds", _TIME_ADVICE)
+
+    def _check_memory(self, now: float) -> None:
+        process, limit = self._process, self._site.config.function_memory_bytes
+        process.measured_at, process.resident_bytes = now, process.child.resident_bytes()
+        if process.resident_bytes > limit:
+            what = f"the memory of the function {self.call.function}"
+            raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
+
+    def _inspect_process(self, finished: Finished) -> None:
+        """End the process if the next function would suffer from what this one left behind."""
+        limit, now = self._site.config.function_memory_bytes, boottime()
+        if finished.is_out_of_memory:
+            what = f"the memory that the function {self.call.function} needs"
+            raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_ADVICE)
+        if now >= self._started_at + QUICK_SECONDS:
+            self._check_memory(now)
+        if finished.is_last or self._process.resident_bytes > limit // 2:
+            self._process.close()

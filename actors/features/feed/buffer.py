@@ -1,0 +1,98 @@
+"""Hold the changes of a running statement in bounded memory, because SQLite's preupdate hook must not write."""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+import tempfile
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from raylite.actors.platform.machine import describe_cause
+from raylite.policies import limits
+from raylite.policies.errors import StorageFull
+from raylite.policies.features.feed import ColumnsEntry, Entry, Table
+
+_ARRAY: Final = struct.Struct(">BI")
+_ARRAY_32: Final = 0xDD
+"""MessagePack's marker of an array with a length of four bytes."""
+_PART: Final = struct.Struct(">?I")
+
+
+class ChangeBuffer:
+    """Encodes entries into records. It keeps the newest record in memory, and the others in a nameless file.
+
+    A record has at most `FEED_RECORD_BYTES`, unless it holds a single change. It is then split into parts of that size.
+
+    Args:
+        folder: The directory for the file.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._record, self._entries = bytearray(), 0
+        self._table: Table | None = None
+        self._spool: IO[bytes] | None = None
+
+    def __bool__(self) -> bool:
+        return self._entries > 0
+
+    def add(self, entry: Entry, table: Table | None = None) -> None:
+        """Append an entry. A `RowEntry` needs its table. Raises `StorageFull`."""
+        encoded, entries = msgspec.msgpack.encode(entry), 1
+        if table is not None and table is not self._table:
+            encoded, entries = msgspec.msgpack.encode(ColumnsEntry(table.name, table.columns)) + encoded, 2
+        if self._entries and _ARRAY.size + len(self._record) + len(encoded) > limits.FEED_RECORD_BYTES:
+            self._spill()
+            self.add(entry, table)  # the new record must name the table again
+            return
+        self._record += encoded
+        self._entries += entries
+        self._table = table
+
+    def parts(self) -> Iterator[tuple[bytes, bool]]:
+        """Yield each part in order, with whether its record continues in the next part. Raises `StorageFull`."""
+        if self._spool is not None:
+            with self._translated():
+                self._spool.seek(0)
+                while header := self._spool.read(_PART.size):
+                    continues, size = _PART.unpack(header)
+                    yield self._spool.read(size), continues
+        if self._entries:
+            yield from self._newest_parts()
+
+    def clear(self) -> None:
+        """Discard all entries."""
+        self._start_record()
+        spool, self._spool = self._spool, None
+        if spool is not None:
+            with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffered bytes
+                spool.close()
+
+    def _newest_parts(self) -> Iterator[tuple[bytes, bool]]:
+        record, step = _ARRAY.pack(_ARRAY_32, self._entries) + self._record, limits.FEED_RECORD_BYTES
+        for start in range(0, len(record), step):
+            yield record[start : start + step], start + step < len(record)
+
+    def _spill(self) -> None:
+        with self._translated():
+            if self._spool is None:
+                self._spool = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - `clear` closes it
+            for part, continues in self._newest_parts():
+                self._spool.write(_PART.pack(continues, len(part)))
+                self._spool.write(part)
+        self._start_record()
+
+    def _start_record(self) -> None:
+        self._record, self._entries, self._table = bytearray(), 0, None
+
+    @contextlib.contextmanager
+    def _translated(self) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            reason = f"the change feed cannot buffer the statement's changes: {describe_cause(error)}"
+            raise StorageFull(str(self._folder), reason) from error

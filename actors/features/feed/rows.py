@@ -1,0 +1,83 @@
+"""Correct the rows that SQLite's preupdate hook reports for records that predate an ADD COLUMN with a default."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.apsw_types import Row
+from raylite.actors.sqlite.internal_sql import InternalSql, private
+from raylite.policies.features.feed import Table
+from raylite.policies.sql.tokens import quoted
+
+_ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
+
+
+class RecordedTable:
+    """A table of the feed. Create it while the database has exactly this definition.
+
+    A record that was written before a column was added has no value for it, and SQL reads the column's default. The
+    hook does not quite do the same:
+
+    - It reports an integer default of a REAL column as an integer.
+    - Before SQLite 3.55, it reports NULL in a new row. `INSERT INTO a SELECT * FROM b` creates such a row, because it
+      copies b's records.
+    """
+
+    def __init__(self, table: Table, internal: InternalSql) -> None:
+        self.table, self._internal = table, internal
+        self._reals: list[int] = []
+        self._last_default = 0
+        self._key: list[int] = []
+        self._select = ""
+        if "DEFAULT" in table.sql.upper():
+            self._inspect()
+
+    def corrected(self, row: Row | None) -> Row | None:
+        """Return an old or new row from the hook as SQL would read it."""
+        if row is None or not self._reals:
+            return row
+        values = list(row)
+        for index in self._reals:
+            if isinstance(value := values[index], int):
+                values[index] = float(value)
+        return tuple(values)
+
+    def may_lack_defaults(self, inserted: Row) -> bool:
+        """Return whether the NULLs at the end of an inserted row could stand for defaults."""
+        return (
+            inserted[-1] is None
+            and bool(self._select)
+            and all(value is None for value in inserted[self._last_default :])
+        )
+
+    def stored_row(self, inserted: Row, rowid: int) -> Row:
+        """Read a row for which `may_lack_defaults` was true. Call this after its insert and before its next change."""
+        return self._internal.bound(self._select, *([inserted[index] for index in self._key] or [rowid]))[0]
+
+    def _inspect(self) -> None:
+        table, name = self.table, apsw.format_sql_value(self.table.name)
+        columns = self._internal.once(f"PRAGMA main.table_xinfo({name})")
+        defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
+        if not defaults:
+            return
+        self._last_default = defaults[-1]
+        self._reals = [index for index in defaults if _has_real_affinity(table.types[index])]
+        if self._internal.once(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
+            key = [one for one in self._internal.once(f"PRAGMA main.index_xinfo({name})") if one[5]]
+            self._key = [table.columns.index(str(one[2])) for one in key]
+            terms = [f"{quoted(str(one[2]))} = ? COLLATE {quoted(str(one[4]))}" for one in key]
+        else:
+            taken = {column.lower() for column in table.columns}
+            terms = [f"{one} = ?" for one in _ROWID_NAMES if one not in taken][:1]
+        if terms:  # the running statement may be halfway through updating the indexes
+            source = f"{quoted(table.name)} NOT INDEXED"
+            self._select = private(f"SELECT * FROM {source} WHERE {' AND '.join(terms)}")
+
+
+def _has_real_affinity(declared: str) -> bool:
+    declared = declared.upper()
+    return any(part in declared for part in ("REAL", "FLOA", "DOUB")) and not any(
+        part in declared for part in ("INT", "CHAR", "CLOB", "TEXT", "BLOB")
+    )

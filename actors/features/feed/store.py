@@ -1,0 +1,176 @@
+"""Read, append to and trim the change feed's tables on the write connection."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Iterable
+from typing import Final, cast
+
+import apsw
+import msgspec
+
+from raylite.actors.platform import machine
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
+from raylite.actors.sqlite.internal_sql import InternalSql, private
+from raylite.policies import limits
+from raylite.policies.features.feed import (
+    CHANGES_TABLE,
+    PREFIX,
+    ROW_OVERHEAD_BYTES,
+    SETTINGS_TABLE,
+    TRANSACTION_BYTES,
+    Settings,
+)
+
+_CREATE: Final = f"""
+    CREATE TABLE {SETTINGS_TABLE} (settings TEXT);
+    CREATE TABLE {CHANGES_TABLE} (
+        position INTEGER PRIMARY KEY, txn BLOB, time_us INTEGER, continues INTEGER, body BLOB
+    );
+    INSERT INTO {SETTINGS_TABLE} VALUES ('{{}}');
+    INSERT INTO {CHANGES_TABLE} VALUES (0, zeroblob({TRANSACTION_BYTES}), 0, 0, NULL)
+"""
+_EXISTS: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
+_READ_SETTINGS: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
+_WRITE_SETTINGS: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
+_ENDS: Final = private(f"""
+    SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
+        (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
+    FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
+""")
+_APPEND: Final = private(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
+_NEXT_ANCHOR: Final = private(f"""
+    SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
+        SELECT min(position) FROM {CHANGES_TABLE}
+        WHERE body IS NOT NULL AND (
+            txn = ?1 OR position > ?2 OR (position - length(body) - {ROW_OVERHEAD_BYTES} >= ?3 AND time_us > ?4)
+        )
+    ), 1e19) ORDER BY position DESC LIMIT 1
+""")
+_SLACK_SHARE: Final = 16
+_SLACK_SECONDS: Final = 60.0
+"""Trimming waits until this share of a limit has accumulated, so that most writes do not pay for it."""
+
+
+class FeedStore:
+    """The feed's tables. Every write must run inside a transaction. The methods raise APSW's errors.
+
+    The first row of the changes table is the *anchor*: the newest trimmed row, without its body. It lets a consumer
+    that has missed nothing continue, although the change at its cursor is gone.
+
+    The feed's own writes do not show in `changes`, `total_changes` or the connection's last rowid.
+    """
+
+    def __init__(self, connection: Connection, internal: InternalSql) -> None:
+        self._connection, self._internal = connection, internal
+        self._own_changes = self._hidden_changes = 0
+        self._total_after_write = -1
+
+    def changes(self) -> int:
+        """Return SQLite's `changes()` for the last statement that was not the feed's."""
+        connection = self._connection
+        # The feed's last statement changes one row. Any later write changes the total, or else changes no row.
+        if connection.total_changes() == self._total_after_write and connection.changes() == 1:
+            return self._hidden_changes
+        return connection.changes()
+
+    def total_changes(self) -> int:
+        """Return SQLite's `total_changes()` without the feed's rows."""
+        return self._connection.total_changes() - self._own_changes
+
+    def read_settings(self) -> Settings | None:
+        """Return the settings, or None if the database has no feed."""
+        if not self._internal.once(_EXISTS):
+            return None
+        return msgspec.json.decode(str(self._internal.once(_READ_SETTINGS)[0][0]), type=Settings)
+
+    def create(self) -> None:
+        """Create the tables."""
+        with self._uncounted(), _writable_schema(self._connection):
+            self._internal.once(_CREATE)
+
+    def write_settings(self, settings: Settings) -> None:
+        """Replace the settings."""
+        with self._uncounted():
+            self._internal.bound(_WRITE_SETTINGS, msgspec.json.encode(settings).decode())
+
+    def append(
+        self,
+        transaction: bytes,
+        parts: Iterable[tuple[bytes, bool]],
+        settings: Settings,
+        trim_bytes: int = limits.FEED_TRIM_BYTES,
+    ) -> None:
+        """Append rows, and trim what has expired. The rows of `transaction` are never trimmed.
+
+        Args:
+            transaction: The id of the transaction.
+            parts: See `ChangeBuffer.parts`.
+            settings: The limits.
+            trim_bytes: How much more to trim than is appended. A small write must stay short after a long pause.
+        """
+        now_us = machine.wall_us()
+        anchor, start, oldest_us = cast("tuple[int, int, int | None]", self._internal.bound(_ENDS)[0])
+        with self._uncounted():
+            head = start
+            for body, continues in parts:
+                head += ROW_OVERHEAD_BYTES + len(body)
+                self._internal.bound(_APPEND, head, transaction, now_us, continues, body)
+            slack_seconds = min(settings.keep_seconds / _SLACK_SHARE, _SLACK_SECONDS)
+            expired_us = now_us - settings.keep_seconds * 1e6
+            is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6
+            if is_old or head - anchor > settings.keep_bytes:
+                slack_bytes = min(settings.keep_bytes // _SLACK_SHARE, limits.FEED_RECORD_BYTES)
+                furthest = anchor + head - start + trim_bytes
+                self._trim(transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us)
+
+    def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
+        """Trim the oldest rows, up to the position `furthest`, while they start before `excess` or have expired."""
+        for (anchor,) in self._internal.bound(_NEXT_ANCHOR, transaction, furthest, excess, expired_us):
+            # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
+            enforced = enforces_foreign_keys(self._connection)
+            enforce_foreign_keys(self._connection, False)
+            try:
+                self._internal.bound(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
+                self._internal.bound(f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor)
+            finally:
+                enforce_foreign_keys(self._connection, enforced)
+
+    @contextlib.contextmanager
+    def _uncounted(self) -> Generator[None]:
+        connection = self._connection
+        row_id, changes, total = connection.last_insert_rowid(), self.changes(), connection.total_changes()
+        try:
+            yield
+        finally:
+            connection.set_last_insert_rowid(row_id)
+            self._hidden_changes, self._total_after_write = changes, connection.total_changes()
+            self._own_changes += self._total_after_write - total
+
+
+def remove_feed(connection: Connection) -> None:
+    """Erase the feed from a private copy of a database, if it has one. Raises APSW's errors."""
+    find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{PREFIX}*'"
+    while found := list(connection.execute(find)):
+        scratch = f"_raylite_{machine.token_hex(8)}"
+        with _writable_schema(connection):  # SQLite does not drop a table with a reserved name
+            connection.execute(
+                "UPDATE sqlite_schema SET name = ?1, tbl_name = ?1, sql = ?2 WHERE rowid = ?3",
+                (scratch, f"CREATE TABLE {scratch} (x)", found[0][0]),
+            )
+        list(
+            connection.execute(f"PRAGMA writable_schema=RESET; PRAGMA secure_delete=ON; DROP TABLE {scratch}")
+        )
+
+
+@contextlib.contextmanager
+def _writable_schema(connection: Connection) -> Generator[None]:
+    defensive = connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
+    connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
+    connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
+    try:
+        yield
+    finally:
+        connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
+        connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, defensive)

@@ -1,0 +1,141 @@
+"""Decide which tables the change feed records, and follow them through schema changes."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+import apsw
+from msgspec.structs import replace
+
+from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
+from raylite.policies.features.feed import Alteration, GapEntry, SchemaEntry, Settings, Table, folded
+from raylite.policies.features.vectors import is_internal
+
+_VIRTUAL_COLUMN: Final = 2
+"""The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
+_RESERVED: Final = (b"sqlite_", b"_raylite_")
+_DEFINITION: Final = (
+    "SELECT name, type, sql FROM sqlite_schema WHERE name = ? COLLATE NOCASE AND type != 'trigger'"
+)
+_NAMES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+_KINDS: Final = {"virtual": "a virtual table", "shadow": "part of a virtual table", "view": "a view"}
+
+
+class Rename(NamedTuple):
+    """The names of a table before and after ALTER TABLE."""
+
+    old: str
+    new: str
+
+
+class FeedTables:
+    """Computes new settings from the schema of one connection. It writes nothing."""
+
+    def __init__(self, internal: InternalSql) -> None:
+        self._internal = internal
+
+    def names(self) -> set[str]:
+        """Return the names of all tables."""
+        return {str(name) for (name,) in self._internal.once(_NAMES)}
+
+    def altered(self, settings: Settings, alteration: Alteration) -> tuple[Settings, list[GapEntry]]:
+        """Return the settings after an alteration, and the entries that announce it. Raises `Invalid`."""
+        tables = {folded(one.name): one for one in settings.tables}
+        absent = {folded(name): name for name in settings.absent}
+        disabled = {folded(name): name for name in settings.disabled}
+        gaps = []
+        for name in alteration.enable:
+            table = tables[folded(name)] = self._required(name)
+            if disabled.pop(folded(name), None) is not None:
+                gaps.append(GapEntry(table.name))
+        for name in alteration.disable:
+            key = folded(name)
+            if key in tables or key in absent:
+                disabled[key] = tables.pop(key).name if key in tables else absent.pop(key)
+            elif key not in disabled and not self._internal.bound(_DEFINITION, name):
+                raise StatementError(f"no such table: {name}")
+        if alteration.enable and len(tables) > limits.FEED_TABLES:
+            advice = "Enable the change feed for fewer tables."
+            raise LimitExceeded("the change feed", len(tables), limits.FEED_TABLES, "tables", advice)
+        seconds = settings.keep_seconds if alteration.keep_seconds is None else alteration.keep_seconds
+        size = settings.keep_bytes if alteration.keep_bytes is None else alteration.keep_bytes
+        if not (0 <= seconds < math.inf and size >= 0):
+            raise ParameterError("the retention limits of the change feed must not be negative")
+        size = min(size, limits.DATABASE_BYTES)
+        return Settings((*tables.values(),), (*absent.values(),), (*disabled.values(),), seconds, size), gaps
+
+    def followed(
+        self, settings: Settings, sql: str, rename: Rename | None
+    ) -> tuple[Settings, list[SchemaEntry]]:
+        """Return the settings after the schema statement `sql`, and the entries that announce it.
+
+        The feed follows a renamed table, and also keeps the old name. A migration that rebuilds a table therefore does
+        not end the table's feed.
+
+        Raises:
+            NotAllowed: The feed can no longer record one of its tables.
+        """
+        tables: dict[bytes, Table] = {}
+        entries, absent = [], [*settings.absent]
+        for old in settings.tables:
+            is_renamed = rename is not None and rename.old == old.name
+            new = self._ordinary(rename.new if rename and is_renamed else old.name, old)
+            if new is None or is_renamed:
+                absent.append(old.name)
+            if new is not None:
+                tables[folded(new.name)] = new
+            if new is None or (new.name, new.columns) != (old.name, old.columns):
+                entries.append(SchemaEntry(old, new, sql))
+        for name in settings.absent:
+            if folded(name) not in tables and (new := self._ordinary(name)) is not None:
+                tables[folded(name)] = new
+                entries.append(SchemaEntry(None, new, sql))
+        followed = replace(
+            settings,
+            tables=(*tables.values(),),
+            absent=tuple(name for name in absent if folded(name) not in tables),
+            disabled=tuple(name for name in settings.disabled if folded(name) not in tables),
+        )
+        return followed, entries
+
+    def _required(self, name: str) -> Table:
+        if folded(name).startswith(_RESERVED) or is_internal(name):
+            raise NotAllowed(
+                f"a change feed of the internal table {name!r}", "Choose one of your own tables."
+            )
+        if (table := self._ordinary(name)) is not None:
+            return table
+        if (kind := self._kind(name)) is None:
+            raise StatementError(f"no such table: {name}")
+        raise NotAllowed(
+            f"a change feed of {name!r}, which is {_KINDS[kind]},",
+            "Choose the ordinary table that holds the data.",
+        )
+
+    def _ordinary(self, name: str, known: Table | None = None) -> Table | None:
+        """Describe the ordinary table with this name, if there is one. `known` saves the work if it is current."""
+        found = self._internal.bound(_DEFINITION, name)
+        if not found or found[0][1] != "table":
+            return None
+        name, sql = str(found[0][0]), str(found[0][2])
+        if known is not None and known.sql == sql:
+            return known
+        if self._kind(name) != "table":
+            return None
+        columns = self._internal.once(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
+        for _, column, *_, hidden in columns:
+            if hidden == _VIRTUAL_COLUMN:  # APSW cannot read the rows of such a table in the preupdate hook
+                raise NotAllowed(
+                    f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",
+                    "Declare the column as STORED, or leave the table out of the feed with `disable_changes()`.",
+                )
+        key = sorted((int(str(one[5])), str(one[1])) for one in columns if one[5])
+        names, types = [str(one[1]) for one in columns], [str(one[2]) for one in columns]
+        return Table(name, names, types, [column for _, column in key], sql)
+
+    def _kind(self, name: str) -> str | None:
+        found = self._internal.once(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
+        return str(found[0][2]) if found else None

@@ -1,0 +1,1 @@
+"""Imports, exports and table loads: receives and applies files, and serves copies of a database."""

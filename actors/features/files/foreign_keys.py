@@ -1,0 +1,152 @@
+"""Enforce foreign keys during a SQL file, so that tables and rows can come in any order, in linear time.
+
+Actions such as ON DELETE CASCADE run at their statement, but violations count only at the end. SQLite tracks deferred
+violations with a counter, and while the counter is not zero, every inserted parent row scans its child tables. So the
+counter is reset as soon as it rises, and the rows themselves are checked before the commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import apsw
+
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.connection import enforce_foreign_keys
+from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS
+from raylite.policies.errors import ConstraintError
+from raylite.policies.sql.tokens import quoted
+
+_INSERTS: Final = ("INSERT", "REPLACE")
+_WRITES: Final = frozenset(
+    (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
+)
+_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+_REFERENCES: Final = """
+    SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
+    WHERE child.type = 'table'
+"""
+
+
+class FileForeignKeys:
+    """The foreign key state of one file. Keys start on. `run` runs a statement on the engine's cursor."""
+
+    def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
+        self._connection, self._internal, self._run = connection, internal, run
+        self._is_on = True
+        self._is_suspended = self._was_switched_off = self._needs_check = False
+        self._initial_tables: set[str] = set()
+        self._changed_tables: set[str] = set()
+        # About the current statement:
+        self._is_compiled = self._only_inserts = self._is_bypassed = False
+        self._dropped_table: str | None = None
+
+    def begin(self) -> None:
+        """Start deferring violations. The transaction must be open."""
+        self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+        self._initial_tables = self._tables()
+
+    def switch(self, *, on: bool, in_transaction: bool) -> None:
+        """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
+        self._was_switched_off |= not on
+        if on == self._is_on:
+            return
+        if not in_transaction:
+            self.check()
+            self._set(on)
+        elif on:
+            self.resume()
+        else:
+            # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
+            self._is_suspended = True
+            self._set(False)
+
+    def resume(self) -> None:
+        """End an OFF that came after the file's BEGIN. SQLite would have left no orphan, so the rows are checked."""
+        if self._is_suspended:
+            self._is_suspended, self._needs_check = False, True
+            self._set(True)
+
+    def run(self, word: str, sql: str) -> None:
+        """Run a statement whose first keyword is `word`."""
+        self._is_compiled, self._only_inserts, self._dropped_table = False, word in _INSERTS, None
+        try:
+            self._run(sql)
+        except apsw.SQLError:
+            # SQLite cannot compile an INSERT before the parent table and its unique index exist.
+            if self._is_compiled or word not in _INSERTS or not self._is_on:
+                raise
+            self._bypass()
+            self._run(sql)
+        finally:
+            if self._is_bypassed:
+                self._is_bypassed = False
+                enforce_foreign_keys(self._connection, True)
+        if self._is_on and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
+            self._needs_check = True
+            self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+
+    def note(self, action: int, first: str | None, second: str | None) -> None:
+        """Record an action that SQLite compiles, including those of triggers and foreign keys."""
+        if action in _WRITES:
+            self._changed_tables.add((first or "").lower())
+            self._only_inserts &= action == apsw.SQLITE_INSERT
+            if action == apsw.SQLITE_DROP_TABLE:
+                self._dropped_table = first
+        elif action == apsw.SQLITE_ALTER_TABLE:
+            self._changed_tables.add((second or "").lower())
+
+    def after_compile(self, cursor: apsw.Cursor) -> None:
+        """Decide whether the statement that is about to run needs foreign keys."""
+        self._is_compiled = True
+        if not self._is_on or self._is_bypassed:
+            return
+        # A statement without actions gains nothing from the counter once the rows must be checked anyway.
+        is_covered_by_check = self._only_inserts and self._needs_check
+        if is_covered_by_check or (self._is_rebuild() and not cursor.is_explain):
+            self._bypass()
+
+    def check(self) -> None:
+        """Raise `ConstraintError` if the file may have left an orphan, and a table that it affected has one."""
+        if not self._needs_check:
+            return
+        changed = self._changed_tables | (self._tables() - self._initial_tables)
+        children = {
+            child for child, parent in self._references() if {child.lower(), parent.lower()} & changed
+        }
+        for child in sorted(children):
+            if not self._internal.once(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
+                continue  # the check would reject a key without a unique index even though no row uses it
+            check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
+            for _, rowid, parent, _ in self._internal.once(check):
+                row = "a row" if rowid is None else f"rowid {rowid!r}"
+                message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
+                raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
+        self._needs_check = False
+
+    def _is_rebuild(self) -> bool:
+        """Return whether the statement drops a parent table, in a file that has switched keys off before.
+
+        Drizzle switches keys on again after the first of several rebuilds, and the later ones would delete their child
+        rows. A drop that is no rebuild leaves orphans, and fails the check.
+        """
+        if self._dropped_table is None or not self._was_switched_off:
+            return False
+        return self._dropped_table.lower() in {parent.lower() for _, parent in self._references()}
+
+    def _bypass(self) -> None:
+        """Run the current statement without foreign keys. SQLite compiles it again."""
+        self._is_bypassed = self._needs_check = True
+        enforce_foreign_keys(self._connection, False)
+
+    def _set(self, on: bool) -> None:
+        self._is_on = on
+        enforce_foreign_keys(self._connection, on)
+
+    def _references(self) -> list[tuple[str, str]]:
+        return [(str(child), str(parent)) for child, parent in self._internal.once(_REFERENCES)]
+
+    def _tables(self) -> set[str]:
+        return {str(name).lower() for (name,) in self._internal.once(_TABLES)}

@@ -1,0 +1,248 @@
+"""Takes whole files from drivers: spooled on the primary's disk, then applied in one transaction.
+
+The entry of an import travels to followers and replicas like that of any other transaction, of whatever size. While it
+is made the database's thread does nothing else: writes wait, and reads use other connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import ExitStack
+
+from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.transfers import Exports, Stop, Taken, Transfers
+from raylite.actors.platform import threads
+from raylite.actors.primary.opening import Opening
+from raylite.actors.storage.spool import Spool, SpoolFile
+from raylite.actors.stream.connection import Connection
+from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.request import FileJob
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
+from raylite.policies.features.transfer import (
+    CloseTransfer,
+    Imported,
+    Kind,
+    Opened,
+    OpenExport,
+    OpenImport,
+    ReadExport,
+    RunImport,
+    TransferReply,
+    TransferRequest,
+    Watched,
+    WatchImport,
+    WriteImport,
+)
+
+
+class Import:
+    """One file. Invariant: it runs once at most, and nothing is written to it from then on."""
+
+    def __init__(self, database: str, kind: Kind, size: int, file: SpoolFile) -> None:
+        self.database, self.kind, self.size, self.file = database, kind, size, file
+        self.stop = Stop(limits.TRANSFER_SECONDS)
+        self.load = Load(file.path, kind, self.stop.check)
+        self.begun = False
+        self.over = asyncio.Event()
+
+    @property
+    def busy(self) -> bool:
+        """Whether it runs: its answer is what somebody waits for."""
+        return self.begun and not self.over.is_set()
+
+    def begin(self, request: RunImport) -> None:
+        """From now on it runs; raises `OutcomeUnknown` if it did before."""
+        if self.begun:
+            raise OutcomeUnknown(
+                f"the database with id {self.database}",
+                "this import has already been started by an earlier request",
+            )
+        self.begun = True
+        self.stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
+        self.load = Load(self.file.path, self.kind, self.stop.check, request.name, request.keeps_results)
+
+    async def write(self, request: WriteImport) -> None:
+        """Takes bytes of the file."""
+        if self.begun:
+            raise OutcomeUnknown(
+                f"the database with id {self.database}",
+                "this import has already been started by an earlier request",
+            )
+        if request.offset < 0 or request.offset + len(request.data) > self.size:
+            raise ParameterError(
+                f"the uploaded chunk at offset {request.offset} does not fit in the import file of {self.size} bytes"
+            )
+        await threads.run(self.file.write, request.data, request.offset)
+
+    async def compare(self, digest: str) -> None:
+        """Raises `ParameterError` unless what was written is what was sent."""
+        if await threads.run(self.file.digest, self.stop.check) != digest:
+            raise ParameterError(
+                "the import file changed while it was being uploaded, so its checksum does not match",
+                "Stop writing to the file, then import it again.",
+            )
+
+    async def end(self) -> None:
+        """See `Transfer`."""
+        self.stop.ask()
+        if self.begun:
+            await self.over.wait()
+
+
+class Imports:
+    """The imports of one primary. A draining primary neither opens nor starts one."""
+
+    def __init__(self, owner: str, region: str, spool: Spool, opening: Opening) -> None:
+        self._owner, self._region, self._spool, self._opening = owner, region, spool, opening
+        self._transfers: Transfers[Import] = Transfers(owner)
+        self.any_open = self._transfers.any_open
+
+    def holds(self, request: TransferRequest) -> bool:
+        """Whether the request is for this, not for the exports of the same actor."""
+        match request:
+            case OpenImport() | WriteImport() | RunImport() | WatchImport():
+                return True
+            case CloseTransfer():
+                return request.transfer in self._transfers
+            case _:
+                return False
+
+    def answer(
+        self, request: TransferRequest, connection: Connection | None
+    ) -> Coroutine[object, object, TransferReply | None]:
+        """The answer to a request that this `holds`."""
+        match request:
+            case OpenImport():
+                return self._open(request)
+            case WriteImport():
+                return self._transfers.get(request.transfer).write(request)
+            case RunImport():
+                return self._run(self._transfers.get(request.transfer), request, connection)
+            case WatchImport():
+                return _watched(self._transfers.get(request.transfer))
+            case CloseTransfer():
+                return self._close(request.transfer)
+            case _:
+                raise Unreachable(self._owner, "this request is not valid for an import")
+
+    async def stop(self) -> None:
+        """Ends all that can be ended; to be awaited before the copy is closed."""
+        await self._transfers.stop()
+
+    async def _open(self, request: OpenImport) -> Opened:
+        if not 0 <= request.size <= limits.TRANSFER_BYTES:
+            raise LimitExceeded(
+                "the size of the import file",
+                request.size,
+                limits.TRANSFER_BYTES,
+                "bytes",
+                "Import the data as several smaller SQL files.",
+            )
+        self._transfers.reserve()
+        try:
+            async with self._opening.admitted_once_open(request.database):
+                file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
+        except BaseException:  # a cancellation, too; it goes on
+            self._transfers.release()
+            raise
+        held = Import(request.database, request.kind, request.size, file)
+        return Opened(self._transfers.hold(held), request.size)
+
+    async def _run(self, held: Import, request: RunImport, connection: Connection | None) -> Imported:
+        held.begin(request)
+        left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
+        left.add_done_callback(lambda _: held.stop.ask())  # then nobody waits for it, and others do
+        try:
+            # A drain must wait for the checksum too, because the client already counts the import as started.
+            async with self._opening.admitted_once_open(held.database):
+                await held.compare(request.digest)
+            bookmark = await self._apply(held.database, held.load, held.stop.left)
+        finally:
+            held.over.set()
+            left.cancel()
+        load = held.load
+        return Imported(
+            bookmark, load.statements, self._owner, self._region,
+            load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
+        )  # fmt: skip
+
+    async def _apply(self, database: str, load: Load, seconds: float) -> str:
+        """Apply a whole file. Return its bookmark or raise its error, once all that it saw has a quorum."""
+
+        def job(file: PrimaryFile, left: float, refusal: Error | None) -> Ran:
+            return file.load(load, left, refusal)
+
+        ran, mark = await self._opening.run(database, "", seconds, job)
+        if ran.execution.error is not None:
+            raise ran.execution.error
+        return str(mark)
+
+    async def _close(self, transfer: str) -> None:
+        await asyncio.shield(self._transfers.drop(transfer))
+
+
+async def _watched(held: Import) -> Watched:
+    """After a while, or when it is over: so a driver can ask again and again."""
+    try:
+        async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
+            await held.over.wait()
+    except TimeoutError:
+        return Watched(held.load.done)
+    return Watched(held.load.done)
+
+
+Run = Callable[[str, str, float, FileJob], Awaitable[tuple[Ran, Bookmark]]]
+"""Runs a job for a database and a bookmark within these seconds: what it did, and its bookmark, once confirmed."""
+
+
+class PrimaryTransfers:
+    """Exports and imports of one primary: what they do to its copy goes the way of queries, gate and all.
+
+    name, region: the primary's.
+    """
+
+    def __init__(self, name: str, region: str, spool: Spool, opening: Opening) -> None:
+        self._name, self._run = name, opening.run_once_open
+        self._exports = Exports(name, spool, self._snapshot)
+        self._imports = Imports(name, region, spool, opening)
+
+    def answer(
+        self, request: TransferRequest, connection: Connection | None
+    ) -> Awaitable[TransferReply | None]:
+        """One step of an import or export; an import that runs ends with the connection that asked for it."""
+        if self._imports.holds(request):
+            return self._imports.answer(request, connection)
+        if isinstance(request, OpenExport | ReadExport | CloseTransfer):
+            return self._exports.answer(request)
+        raise Unreachable(self._name, "the primary no longer has this import", "Start the import again.")
+
+    def any_open(self) -> bool:
+        """Return whether a client holds an import or export."""
+        return self._exports.any_open() or self._imports.any_open()
+
+    async def stop(self) -> None:
+        """Ends what is under way."""
+        await self._exports.stop()
+        await self._imports.stop()
+
+    async def _snapshot(self, request: OpenExport) -> Taken:
+        return await take(self._run, request.database, request.bookmark)
+
+
+async def take(run: Run, database: str, bookmark: str) -> Taken:
+    """The state of a primary's copy, once it is confirmed; whoever asked closes the snapshot."""
+    with ExitStack() as stack:
+        taken: list[Taken] = []
+
+        def job(file: PrimaryFile, _seconds: float, _refusal: Error | None) -> Ran:
+            snapshot, ran = file.snapshot()
+            stack.callback(snapshot.close)
+            taken.append(Taken(snapshot, ran.mark))
+            return ran
+
+        await run(database, bookmark, limits.TRANSFER_CALL_SECONDS, job)
+        stack.pop_all()
+    return taken[0]

@@ -1,0 +1,40 @@
+"""The input, progress and outcome of one file that the engine applies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raylite.policies.features.transfer import UNNAMED, Kind
+from raylite.policies.query import Rows
+
+
+@dataclass(slots=True)
+class Load:
+    """One file to apply. The database's thread writes the progress and outcome, and any thread may read them.
+
+    Attributes:
+        check: Polled while the file is applied. It raises to abort the load.
+        name: What error messages call the file.
+        keeps_results: Whether to collect `results`.
+        done: The bytes of the file that have been applied.
+        statements: The SQL statements that have run.
+        changes, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
+        last_row_id: The rowid of the last insert.
+        size_after: The size of the database in bytes.
+        results: The results of the statements, within `limits.FILE_RESULT_STATEMENTS`.
+    """
+
+    path: Path
+    kind: Kind
+    check: Callable[[], None]
+    name: str = UNNAMED
+    keeps_results: bool = False
+    done: int = 0
+    statements: int = 0
+    changes: int = 0
+    rows_read: int = 0
+    last_row_id: int = 0
+    size_after: int = 0
+    results: list[Rows] = field(default_factory=list)

@@ -1,0 +1,107 @@
+"""Check an imported SQLite file, and copy its pages over an empty database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import apsw
+
+from raylite.actors.features.feed.store import remove_feed
+from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.vectors.files import check_definitions, reduce_indexes
+from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.connection import overwrite
+from raylite.actors.storage.spool import translated
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.policies.errors import Error, ParameterError
+
+_WANTED: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
+"""Settings that cannot change under the open connections of the primary and its replicas."""
+_AS_SQL: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
+IMPORT_INTACT: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
+_RESERVED_AT: Final = 20
+_PROGRESS_STEPS: Final = 100_000
+_CONSTRAINT_PROBLEMS: Final = ("CHECK constraint failed", "NULL value in")
+
+
+def adopt(load: Load, target: Connection, commits: Callable[[], object]) -> None:
+    """Replace `target` with the file in one commit, in bounded memory. An error leaves `target` unchanged.
+
+    SQLite calls the WAL hook for this commit only after the next statement.
+
+    Raises:
+        ParameterError: The file is corrupt, or has the wrong page format or encoding.
+    """
+
+    def watch(pages: int) -> None:
+        load.done = PAGE_SIZE * pages
+        load.check()
+
+    # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
+    source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
+    try:
+        _examine(load, source)
+        overwrite(target, source, watch, commits)
+        load.done = load.path.stat().st_size
+    finally:
+        source.close(True)
+
+
+def _examine(load: Load, source: apsw.Connection) -> None:
+    """Raise unless the file passes SQLite's checks. The file is treated as untrusted."""
+    stopped: list[Error] = []
+
+    def check() -> bool:
+        try:
+            load.check()
+        except Error as error:  # a progress handler can only say stop: it is raised below
+            stopped.append(error)
+        return bool(stopped)
+
+    with translated(load.path), load.path.open("rb") as file:
+        if file.read(_RESERVED_AT + 1)[_RESERVED_AT:] != b"\0":
+            raise ParameterError(
+                "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
+                "such as encryption or checksums",
+                _AS_SQL,
+            )
+    source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
+    source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+    source.set_progress_handler(check, _PROGRESS_STEPS)
+    add_file_functions(source)
+    try:
+        _judge(viewed(source))
+        remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
+        reduce_indexes(viewed(source))
+        check_definitions(viewed(source))
+    except (apsw.CorruptError, apsw.NotADBError) as error:
+        raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
+    except apsw.InterruptError:
+        raise stopped[0] from None
+    finally:
+        source.set_progress_handler(None)
+
+
+def _judge(source: Connection) -> None:
+    for name, wanted in _WANTED:
+        [(found,)] = source.execute(f"PRAGMA {name}")
+        if found != wanted:
+            raise ParameterError(
+                f"cannot import the SQLite file: its {name} is {found!r}, but raylite requires {wanted!r}",
+                _AS_SQL,
+            )
+    problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
+    if problems != ["ok"]:
+        # SQLite puts several problems into one row, after a heading such as "*** in database main ***".
+        lines = [line for row in problems for line in row.splitlines() if not line.startswith("***")]
+        if all(line.startswith(_CONSTRAINT_PROBLEMS) for line in lines):
+            raise ParameterError(
+                f"the SQLite file has a row that violates a constraint of its table ({lines[0]})",
+                "Correct or delete the row. `sqlite3 FILE 'PRAGMA integrity_check'` lists all such violations.",
+            )
+        raise ParameterError(
+            f"the SQLite file is corrupt: it fails `PRAGMA integrity_check` (first problem: {lines[0]})",
+            IMPORT_INTACT,
+        )

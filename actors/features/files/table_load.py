@@ -1,0 +1,231 @@
+"""Insert the rows of a table load in one transaction. `policies.features.table_load` has the file format."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import BinaryIO, Final, TypeVar
+
+import apsw
+import msgspec
+
+from raylite.actors.features.feed.extension import FeedEngine
+from raylite.actors.features.files.load_state import Load
+from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
+from raylite.actors.sqlite.errors import CAUGHT, code_of
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
+from raylite.actors.sqlite.vector_guard import check_table
+from raylite.actors.storage.spool import translated
+from raylite.policies import limits
+from raylite.policies.errors import ConstraintError, Error, ParameterError, StatementError
+from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
+from raylite.policies.query import Value
+
+T = TypeVar("T")
+
+_INSERT_ROWS: Final = 100
+_INSERT_VALUES: Final = 2000
+"""The size of one INSERT. Longer statements are no faster, and do not fit in APSW's statement cache."""
+_TABLE: Final = "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
+_TRIGGERS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
+_SELF_REFERENCES: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
+_ORPHAN: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
+_REPLACE: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
+
+
+class TableEngine(FeedEngine):
+    """A writer that also loads rows into a table. Its SQL passes the same authorizer as any client's."""
+
+    def load_table(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
+        """Load the file's rows within `seconds`. After an error, the database is unchanged."""
+        self._trace.start_loading(seconds, refusal, load.check)
+        self._points.is_schema_checked = False
+        problem: Error | None = None
+        try:
+            if refusal is not None:
+                raise refusal.with_traceback(None)
+            self._feed.refresh()
+            self._feed.start_transaction()
+            self._internal.once(BEGIN)
+            self._load_rows(load)
+            self._feed.flush()
+            self._internal.once(COMMIT)
+            self._commits.settle()
+            load.size_after = self._size.bytes_now()
+            load.last_row_id = self._trace.last_row_id = self._connection.last_insert_rowid()
+            self._publish_counters()
+        except CAUGHT as caught:
+            if self._commits.broken:
+                raise
+            problem = self._authorizer.refusal or self._error(caught)
+            self._clean_up()
+            self._commits.settle()
+        self._trace.end()
+        self._internal.restore_settings()
+        return Execution([], True, problem)
+
+    def _load_rows(self, load: Load) -> None:
+        target, chunks_end = _read_trailer(load.path)
+        check_table(target.table)
+        chunks = _read_chunks(load.path, chunks_end)
+        if target.staged is not None:
+            if self._is_committed(target.staged):
+                return
+            chunks = self._staged_chunks(target.staged)
+        if not self._select(_TABLE, target.table):
+            columns = ", ".join(f"{_quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
+            create = f"CREATE TABLE {_quoted(target.table)} ({columns})"
+            with self._feed.watching(create):
+                self._select(create)
+        self._postpone_foreign_keys(target.table)
+        for encoded in chunks:
+            load.check()
+            self._trace.deadline.check(boottime())
+            load.changes += self._insert(target.table, _decode(encoded, Chunk), load.changes)
+            load.done += LENGTH_BYTES + len(encoded)
+        if not enforces_foreign_keys(self._connection):
+            self._check_foreign_keys(target.table)
+
+    def _insert(self, table: str, chunk: Chunk, rows_before: int) -> int:
+        """Insert a chunk and return its number of rows."""
+        width, values = len(chunk.columns), chunk.values
+        if not width or len(values) % width:
+            raise ParameterError("the uploaded rows are malformed: a row is incomplete")
+        if chunk.absent:
+            return self._insert_with_defaults(table, chunk, rows_before)
+        step = width * max(1, min(_INSERT_ROWS, _INSERT_VALUES // width))
+        start = f"INSERT INTO {_quoted(table)} ({', '.join(map(_quoted, chunk.columns))}) VALUES "
+        row = f"({','.join('?' * width)})"
+        full = start + ",".join([row] * (step // width))
+        for offset in range(0, len(values), step):
+            group, changes = values[offset : offset + step], self._connection.total_changes()
+            is_full = len(group) == step
+            sql = full if is_full else start + ",".join([row] * (len(group) // width))
+            try:
+                # The last statement is not cached, so that the cache does not retain the values of a large row.
+                self._plain.execute(sql, tuple(group), can_cache=is_full and offset + step < len(values))
+            except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
+                first = rows_before + offset // width + 1
+                # After a ROLLBACK conflict clause a retry would commit, and after FAIL it would meet its own rows.
+                if self._connection.in_transaction and changes == self._connection.total_changes():
+                    self._raise_for_first_bad_row(start + row, group, width, first)
+                last = first + len(group) // width - 1
+                raise _at_rows(f"one of rows {first} to {last}", error) from error
+        return len(values) // width
+
+    def _insert_with_defaults(self, table: str, chunk: Chunk, rows_before: int) -> int:
+        """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
+        width, absent = len(chunk.columns), set(chunk.absent)
+        rows = len(chunk.values) // width
+        statements: dict[tuple[int, ...], str] = {}
+        for row in range(rows):
+            present = tuple([at for at in range(width) if row * width + at not in absent])
+            if present not in statements:
+                names = ", ".join(_quoted(chunk.columns[at]) for at in present)
+                given = f"({names}) VALUES ({','.join('?' * len(present))})" if present else "DEFAULT VALUES"
+                statements[present] = f"INSERT INTO {_quoted(table)} {given}"
+            values = tuple([chunk.values[row * width + at] for at in present])
+            try:
+                # A large row has a chunk of its own, and the cache must not retain its values.
+                self._plain.execute(statements[present], values, can_cache=rows > 1)
+            except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
+                raise _at_rows(f"row {rows_before + row + 1}", error) from error
+        return rows
+
+    def _raise_for_first_bad_row(self, sql: str, values: Sequence[Value], width: int, first: int) -> None:
+        for number, offset in enumerate(range(0, len(values), width), first):
+            try:
+                self._select(sql, *values[offset : offset + width])
+            except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
+                raise _at_rows(f"row {number}", error) from error
+
+    def _postpone_foreign_keys(self, table: str) -> None:
+        """Let the rows of a table that references itself arrive in any order.
+
+        While a deferred violation is open, SQLite scans the table for the children of each new row. So foreign keys are
+        switched off and checked afterwards. They are only deferred if an insert can start a cascade, or if the check
+        could not tell new orphans from old ones.
+        """
+        if not self._select(_SELF_REFERENCES, table):
+            return
+        [(definition,)] = self._select(_TABLE, table)
+        if self._select(_TRIGGERS, table) or _REPLACE.search(str(definition)) or self._select(_ORPHAN, table):
+            self._internal.once("PRAGMA defer_foreign_keys=ON")
+        else:
+            enforce_foreign_keys(self._connection, False)
+
+    def _check_foreign_keys(self, table: str) -> None:
+        for rowid, parent in self._select(_ORPHAN, table):
+            row = "a row" if rowid is None else f"rowid {rowid!r}"
+            message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
+            raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
+
+    def _is_committed(self, staged: Staged) -> bool:
+        if not self._select(_TABLE, staged.table):
+            raise _staged_rows_lost(staged)
+        return bool(self._select(f"SELECT 1 FROM {_quoted(staged.table)} WHERE attempt = ?", COMMITTED))
+
+    def _staged_chunks(self, staged: Staged) -> Iterator[bytes]:
+        """Yield the chunks of the chosen attempts, and then leave only the mark of the commit in the staging table."""
+        table = _quoted(staged.table)
+        # Each chunk is deleted as it is read, so that the target table reuses its pages.
+        take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
+        for attempt, chunks in staged.attempts.items():
+            for number in range(chunks):
+                match self._select(take, attempt, number):
+                    case [(bytes() as encoded,)]:
+                        yield encoded
+                    case _:
+                        raise _staged_rows_lost(staged)
+        self._select(f"DELETE FROM {table}")
+        self._select(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", COMMITTED)
+
+    def _select(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
+        return list(self._plain.execute(sql, params, can_cache=False))
+
+
+def _read_trailer(path: Path) -> tuple[TableLoad, int]:
+    """Return the end of the file, and the offset at which it starts."""
+    with translated(path), path.open("rb") as file:
+        end = file.seek(max(0, path.stat().st_size - LENGTH_BYTES))
+        start = file.seek(max(0, end - _read_length(file)))
+        return _decode(file.read(end - start), TableLoad), start
+
+
+def _read_chunks(path: Path, end: int) -> Iterator[bytes]:
+    with translated(path), path.open("rb") as file:
+        while file.tell() < end:
+            yield file.read(_read_length(file))
+
+
+def _read_length(file: BinaryIO) -> int:
+    length = int.from_bytes(file.read(LENGTH_BYTES))
+    if length > limits.FRAME_BYTES:
+        raise ParameterError(f"the uploaded rows are malformed: a message has {length:,} bytes")
+    return length
+
+
+def _decode(encoded: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(encoded, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise ParameterError(f"the uploaded rows are malformed: {error}") from error
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _at_rows(rows: str, error: apsw.Error) -> StatementError:
+    kind = ConstraintError if isinstance(error, apsw.ConstraintError) else StatementError
+    return kind(f"{rows}: {error}", code_of(error), -1)
+
+
+def _staged_rows_lost(staged: Staged) -> ParameterError:
+    return ParameterError(
+        f"rows are missing from the staging table {staged.table}, which was changed or dropped during the write",
+        "Write the dataset again.",
+    )

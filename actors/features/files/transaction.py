@@ -1,0 +1,124 @@
+"""Run the statements of a SQL file in one transaction, while following the file's own BEGIN, COMMIT and PRAGMAs.
+
+SQLite would reject or ignore those statements inside the enclosing transaction, so they never reach SQLite. Every
+other statement passes the engine's authorizer.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+import apsw
+
+from raylite.actors.features.files.dump_idioms import DumpIdioms
+from raylite.actors.features.files.foreign_keys import FileForeignKeys
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.authorizer import PRAGMAS, Authorizer
+from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, InternalSql
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_on, parse_pragma
+from raylite.policies.errors import StatementError
+from raylite.policies.sql.tokens import first_word, tokens
+
+_CONTROL: Final = re.compile(
+    r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"
+)
+_VACUUM: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
+_STORAGE_PRAGMAS: Final = frozenset({
+    "analysis_limit", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
+    "checkpoint_fullfsync", "count_changes", "encoding", "fullfsync", "incremental_vacuum", "journal_mode",
+    "journal_size_limit", "locking_mode", "mmap_size", "page_size", "shrink_memory", "synchronous", "temp_store",
+    "threads", "wal_autocheckpoint", "wal_checkpoint",
+})  # fmt: skip
+"""PRAGMAs that tune a connection or a file, which raylite manages. They do not affect the content, and are skipped."""
+
+
+class FileTransaction:
+    """The transaction of one SQL file.
+
+    Args:
+        run: Runs a statement of the file on the engine's cursor.
+        skip: Records a statement of the file that SQLite did not run.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        authorizer: Authorizer,
+        internal: InternalSql,
+        run: Callable[[str], None],
+        skip: Callable[[str], None],
+    ) -> None:
+        self._authorizer, self._internal, self._skip = authorizer, internal, skip
+        self._keys = FileForeignKeys(connection, internal, run)
+        self._idioms = DumpIdioms(connection, internal)
+        self._awaits_commit = False
+        self.after_compile = self._keys.after_compile
+
+    def begin(self) -> None:
+        """Open the enclosing transaction."""
+        self._internal.once(BEGIN)
+        self._keys.begin()
+
+    def authorize(
+        self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
+    ) -> int:
+        """Act as SQLite's authorizer: note the action, and leave the decision to the engine's authorizer."""
+        if not self._authorizer.own:
+            self._keys.note(action, first, second)
+        return self._authorizer(action, first, second, database, trigger)
+
+    def execute(self, sql: str) -> None:
+        """Run one statement, which starts with its first keyword."""
+        word = first_word(sql)
+        if self._idioms.intercept(word, sql) or self._intercept(word, sql):
+            self._skip(sql)
+            return
+        try:
+            self._keys.run(word, sql)
+        except apsw.SQLError as error:
+            if not self._idioms.repair(error):
+                raise
+            self._keys.run(word, sql)
+
+    def commit(self) -> None:
+        """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
+        if self._awaits_commit:
+            raise StatementError(
+                "a transaction is still open, so the file may be truncated. "
+                "Use a complete copy, or add the missing COMMIT"
+            )
+        self._idioms.attach_virtual_tables()
+        self._keys.check()
+        self._internal.once(COMMIT)
+
+    def _intercept(self, word: str, sql: str) -> bool:
+        """Carry out a statement that SQLite must not run. Return False for any other statement."""
+        if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
+            pragma = parse_pragma(sql)
+            return pragma is not None and self._apply_pragma(*pragma)
+        if word == "VACUUM":
+            return _VACUUM.fullmatch(_normalized(sql)) is not None
+        if word not in ("BEGIN", "COMMIT", "END") or not _CONTROL.fullmatch(_normalized(sql)):
+            return False
+        if word == "BEGIN" and self._awaits_commit:
+            raise StatementError(
+                "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
+            )
+        self._awaits_commit = word == "BEGIN"
+        self._keys.resume()
+        return True
+
+    def _apply_pragma(self, name: str, value: str | None) -> bool:
+        if value is None:
+            return name in _STORAGE_PRAGMAS and name not in PRAGMAS
+        if name == FOREIGN_KEYS:
+            self._keys.switch(on=is_on(value), in_transaction=self._awaits_commit)
+        elif name == "writable_schema" and not is_on(value):
+            self._idioms.attach_virtual_tables()
+        return name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS, "writable_schema") or name in _STORAGE_PRAGMAS
+
+
+def _normalized(sql: str) -> str:
+    return " ".join(token.text.upper() for token in tokens(sql))

@@ -1,0 +1,1 @@
+"""Live queries: serves the long polls that wait for a commit."""

@@ -1,0 +1,59 @@
+"""What the live queries of one process share: a limit on waiters and a share of the CPU."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+
+_TIMER_RESOLUTION_SECONDS: Final = 0.001
+
+
+class WatchBudget:
+    """The load of the live queries in a dedicated actor, or in all guests of a host.
+
+    After a run, a query pauses until it has earned the CPU time that the run cost. The queries that pause at any moment
+    earn `WATCH_CPU_SHARE` in equal parts, so a pause gets shorter as others end (processor sharing).
+
+    Attributes:
+        waiters: The number of long polls that wait.
+        pauses: A heap of the pauses, each with the virtual time at which it ends and a number that breaks ties.
+    """
+
+    def __init__(self) -> None:
+        self.waiters = 0
+        self.pauses: list[tuple[float, int, asyncio.Event]] = []
+        self._count = 0
+        self._virtual_seconds = self._advanced_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def pause(self, cost_seconds: float) -> None:
+        """Wait until a run's CPU time is earned. The cost still counts if the wait is cancelled."""
+        self._advance()
+        self._count += 1
+        ended = asyncio.Event()
+        heapq.heappush(self.pauses, (self._virtual_seconds + cost_seconds, self._count, ended))
+        self._end_due_pauses()
+        await ended.wait()
+
+    def _advance(self) -> None:
+        """Advance the virtual time by what each pausing query has earned since the last call."""
+        now = boottime()
+        if self.pauses:
+            self._virtual_seconds += (now - self._advanced_at) * limits.WATCH_CPU_SHARE / len(self.pauses)
+        self._advanced_at = now
+
+    def _end_due_pauses(self) -> None:
+        self._advance()
+        while self.pauses and self.pauses[0][0] <= self._virtual_seconds:
+            heapq.heappop(self.pauses)[2].set()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.pauses:
+            seconds = (self.pauses[0][0] - self._virtual_seconds) * len(self.pauses) / limits.WATCH_CPU_SHARE
+            self._timer = asyncio.get_running_loop().call_later(
+                max(seconds, _TIMER_RESOLUTION_SECONDS), self._end_due_pauses
+            )

@@ -1,0 +1,371 @@
+"""Serves the long polls of live queries and change feeds at a primary or replica (docs/internals/architecture.md).
+
+A poll that waits holds no read connection and no admission slot. After a commit, each distinct query runs once, as an
+ordinary read, for all polls that wait for it. Slow runs have their own lane, so they cannot block fast ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raylite.actors.core.history import History
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.service.service import Service
+from raylite.actors.sqlite.cancellation import cancel
+from raylite.actors.stream.codec import from_failure, to_failure
+from raylite.actors.stream.connection import Later
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
+from raylite.policies.features.watch import digest_of
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, Statement, Watch
+
+Progress = Callable[[], tuple[Bookmark, History]]
+"""Returns a committed entry that every later read sees, and the log's history. Raises if the copy cannot serve."""
+
+_RUN_OVERHEAD_SECONDS: Final = 0.0003
+"""An estimate of the CPU time of one run outside SQLite."""
+_ISOLATED_OVERHEAD_SECONDS: Final = 0.002
+"""The same for a run in a child process, which may have to open the file."""
+_RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
+"""An estimate of the CPU time of one response and of the poll that follows it."""
+_NUMBER_BYTES: Final = 6
+LINGER_SECONDS: Final = 2.0
+"""Time after a query's last poll in which the next poll is expected. Then the query's run is cancelled."""
+SLOW_RUN_SECONDS: Final = 1.0
+"""Time after which a run must leave the fast lane."""
+
+
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    """One long poll. `after` advances while the result stays the same."""
+
+    after: str
+    bookmark: str
+    digest: bytes
+    response: Later[Answer | Failure]
+
+    def is_due(self, position: str) -> bool:
+        """Return whether a run that sees `position` can be news to the client, and cannot take it back in time."""
+        return position > self.after and position >= self.bookmark
+
+
+@dataclass(slots=True, eq=False)
+class _Group:
+    """The polls that wait for the same query. A group spans the gaps between the polls of a client.
+
+    Attributes:
+        waiters: The polls, each with the timer that ends it.
+        linger: The timer that ends the group. It runs while there are no polls.
+        due_at: When the query began to wait for a lane, or None if it is not waiting.
+        is_slow: Whether the last run took `SLOW_RUN_SECONDS` or longer.
+    """
+
+    key: bytes
+    query: Query
+    task: asyncio.Task[None] = field(init=False)
+    waiters: dict[_Waiter, asyncio.TimerHandle] = field(default_factory=dict)
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+    linger: asyncio.TimerHandle | None = None
+    due_at: float | None = None
+    is_slow: bool = False
+    is_pausing: bool = False
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run of a group's query.
+
+    Attributes:
+        seen: A committed entry that the run certainly sees.
+        answer: The outcome, or None if the run was cancelled and must be repeated.
+    """
+
+    seen: str
+    answer: Answer | Failure | None = None
+    seconds: float = 0.0
+
+
+class _Lanes:
+    """Limits the concurrent runs of fast queries and of slow queries, to `width` each."""
+
+    def __init__(self, width: int) -> None:
+        self.fast, self.slow = asyncio.Semaphore(width), asyncio.Semaphore(width)
+
+
+class Watchers:
+    """The long polls at one primary or replica, which creates this object for its first poll.
+
+    Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
+    """
+
+    def __init__(self, service: Service, progress: Progress, idleness: IdleTimer, *, primary: bool) -> None:
+        self._service, self._progress, self._is_primary = service, progress, primary
+        self._budget, self._idleness, self._loop = service.watch_budget, idleness, asyncio.get_running_loop()
+        self._groups: dict[bytes, _Group] = {}
+        self._sleeping: dict[_Group, None] = {}
+        self._count = 0
+        # Read-only tokens have their own lanes, so that their queries cannot delay other clients.
+        self._lanes = {False: _Lanes(limits.WATCH_CONNECTIONS), True: _Lanes(1)}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+        """Start a poll and return its future response. Raises if the copy cannot serve it."""
+        position, history = self._progress()
+        for text in filter(None, (watch.after, query.bookmark)):
+            history.check_database(bookmark := Bookmark.parse(text))
+            if history.covers(bookmark):
+                history.check(bookmark)
+        if query.statements and not watch.after:
+            return self._run_first(query, watch, str(position))
+        waiter = _Waiter(watch.after, query.bookmark, watch.digest, Later(loop=self._loop))
+        is_due = waiter.is_due(str(position))
+        if (
+            is_due and not query.statements
+        ):  # the timer of a short wait could fire before the group's task runs
+            waiter.response.give(self._no_rows(str(position), str(position)))
+            return waiter.response
+        self._check_room()
+        shared = Query(
+            query.database, query.mode, query.statements, "", watch.run_seconds, dialect=query.dialect,
+            only_reads=query.only_reads, recalls=query.recalls,
+        )  # fmt: skip
+        key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
+        if (group := self._groups.get(key)) is None:
+            group = self._groups[key] = _Group(key, shared)
+            group.task = self._service.hold(self._serve(group))
+            self._idleness.add(1)
+        if group.linger is not None:
+            group.linger.cancel()
+            group.linger = None
+        seconds = max(0.0, min(limits.WATCH_POLL_SECONDS, watch.wait_seconds, query.seconds))
+        group.waiters[waiter] = self._loop.call_later(seconds, self._expire, group, waiter)
+        self._count += 1
+        self._budget.waiters += 1
+        if is_due or len(group.waiters) == 1:
+            group.woken.set()
+        return waiter.response
+
+    def committed(self) -> None:
+        """Note that readers see a new commit."""
+        if self._sleeping:
+            sleeping, self._sleeping = self._sleeping, {}
+            for group in sleeping:
+                group.woken.set()
+
+    def stop(self) -> None:
+        """Fail all polls, so that their clients move to another copy."""
+        for group in [*self._groups.values()]:
+            self._fail(group, Unreachable(self._service.name, "the actor has stopped"))
+            self._remove(group)
+
+    def _check_room(self) -> None:
+        for count, limit, where in (
+            (self._count, limits.WATCHERS, self._service.name),
+            (self._budget.waiters, limits.HOST_WATCHERS, f"the host of {self._service.name}"),
+        ):
+            if count >= limit:
+                what = f"{where} has reached its limit of {limit:,} waiting live queries and change feeds"
+                raise Overloaded(what, limit, "Close some of them, or spread them over more replicas.")
+
+    async def _run_first(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
+        """Run a client's first poll at once and alone, so that its result is as fresh as any other read's."""
+        answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
+        if isinstance(answer, Failure):
+            return answer
+        is_known = bool(watch.digest) and digest_of(answer.results) == watch.digest
+        return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
+
+    async def _serve(self, group: _Group) -> None:
+        """Rerun a query after commits, until `_remove` cancels this task."""
+        while True:
+            await _until_polled(group)
+            try:
+                await self._step(group)
+            except Error as error:
+                self._fail(group, error)
+
+    async def _step(self, group: _Group) -> None:
+        position = str(self._progress()[0])
+        due = [one for one in group.waiters if one.is_due(position)]
+        if not due:
+            self._sleeping[group] = group.due_at = None
+            group.woken.clear()
+            await group.woken.wait()
+        elif not group.query.statements:
+            for waiter in due:
+                self._respond(group, waiter, self._no_rows(position, position))
+        else:
+            run = await self._rerun(group, position)
+            await _until_polled(group)  # the run may have ended between two polls
+            group.is_pausing = True
+            await self._budget.pause(self._deliver(group, run))
+            group.is_pausing = False
+
+    async def _rerun(self, group: _Group, position: str) -> _Run:
+        """Run the query when a lane has room. Fail it if that takes longer than its timeout."""
+        lanes, seconds = self._lanes[group.query.only_reads], group.query.seconds
+        due_at = group.due_at = group.due_at or boottime()
+        waited = boottime() - due_at
+        # A busy machine can make a fast query look slow, so it tries the fast lane again at growing intervals.
+        if group.is_slow and await _acquire(lanes.slow, min(max(waited, SLOW_RUN_SECONDS), seconds - waited)):
+            run = await self._run_in_lane(group, lanes, lanes.slow)
+        elif (left := due_at + seconds - boottime()) > 0 and await _acquire(lanes.fast, left):
+            run = await self._run_in_lane(group, lanes, lanes.fast)
+        else:
+            run, group.is_slow = _Run(position, _blocked(boottime() - due_at, seconds)), False
+        is_overloaded = isinstance(run.answer, Failure) and run.answer.error == Overloaded.__name__
+        if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
+            run = _Run(run.seen, _blocked(boottime() - due_at, seconds))
+        if run.answer is not None or not group.is_slow:
+            group.due_at = None
+        return run
+
+    async def _run_in_lane(self, group: _Group, lanes: _Lanes, lane: asyncio.Semaphore) -> _Run:
+        """Run the query, and release the lane. A slow run moves to the slow lane, or is cancelled if that is full."""
+        number = int.from_bytes(machine.here.token(_NUMBER_BYTES))
+        reading: asyncio.Task[None] | None = None
+        try:
+            if group.query.only_reads and lane is lanes.fast and lanes.slow.locked():
+                # A cancellation kills the child process. The start of the next one must not make this run look slow.
+                await self._read(replace(group.query, statements=(Statement("SELECT 1"),)))
+            # A response's bookmark can be newer than what the read saw, so only the position before it is certain.
+            run, began = _Run(str(self._progress()[0])), boottime()
+
+            async def read() -> None:
+                run.answer = await self._read(replace(group.query, bookmark=run.seen, number=number))
+                run.seconds = boottime() - began
+
+            reading = self._service.hold(read())
+            await asyncio.wait([reading], timeout=SLOW_RUN_SECONDS)
+            group.is_slow = not reading.done()
+            if group.is_slow and lane is lanes.fast:
+                if lanes.slow.locked():
+                    return _Run(run.seen, None, boottime() - began)
+                await lanes.slow.acquire()
+                lane.release()
+                lane = lanes.slow
+            if not await _ends_while_wanted(group, reading, run.seen):
+                group.is_slow = False  # the statement may be fast in the newer state
+                return _Run(run.seen)
+            return run
+        finally:
+            lane.release()
+            if reading is not None and not reading.done():
+                cancel(number)
+
+    def _deliver(self, group: _Group, run: _Run) -> float:
+        """Respond to the polls whose result differs from the run's, and return the run's cost in seconds."""
+        answer, digest, began = run.answer, None, boottime()
+        if answer is None:
+            return run.seconds
+        # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
+        cost_seconds = _ISOLATED_OVERHEAD_SECONDS if group.query.only_reads else _RUN_OVERHEAD_SECONDS
+        if isinstance(answer, Answer):
+            answer, digest = replace(answer, seen=run.seen), digest_of(answer.results)
+            cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
+        elif isinstance(from_failure(answer), Invalid):
+            cost_seconds += run.seconds
+        for waiter in [one for one in group.waiters if one.is_due(run.seen)]:
+            if waiter.digest == digest:
+                waiter.after = run.seen
+            else:
+                self._respond(group, waiter, answer)
+                cost_seconds += _RESPONSE_OVERHEAD_SECONDS
+        return cost_seconds + boottime() - began
+
+    async def _read(self, query: Query) -> Answer | Failure:
+        try:
+            response = self._service.handle(None, replace(query, expect_read=True))
+            answer = await response if isinstance(response, Awaitable) else response
+        except Error as error:
+            return to_failure(error)
+        assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
+        if answer == NEEDS_WRITER:
+            return to_failure(NotAllowed("watching a statement that writes", "Watch a SELECT statement."))
+        return answer
+
+    def _no_rows(self, bookmark: str, seen: str) -> Answer:
+        service = self._service
+        return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
+
+    def _expire(self, group: _Group, waiter: _Waiter) -> None:
+        """End a poll without results. A bookmark after `seen` tells the client that a run is still due."""
+        try:
+            self._respond(group, waiter, self._no_rows(str(self._progress()[0]), waiter.after))
+        except Error as error:
+            self._respond(group, waiter, to_failure(error))
+
+    def _fail(self, group: _Group, error: Error) -> None:
+        for waiter in [*group.waiters]:
+            self._respond(group, waiter, to_failure(error))
+
+    def _respond(self, group: _Group, waiter: _Waiter, answer: Answer | Failure) -> None:
+        if (timer := group.waiters.pop(waiter, None)) is None:
+            return
+        timer.cancel()
+        self._count -= 1
+        self._budget.waiters -= 1
+        if not group.waiters:
+            self._linger(group)
+        waiter.response.give(answer)
+
+    def _linger(self, group: _Group) -> None:
+        group.linger = self._loop.call_later(LINGER_SECONDS, self._end_linger, group)
+
+    def _end_linger(self, group: _Group) -> None:
+        if group.is_pausing:  # a client must not avoid the pause by polling later
+            self._linger(group)
+        else:
+            self._remove(group)
+
+    def _remove(self, group: _Group) -> None:
+        """End a group that has no polls, and cancel its run."""
+        if group.linger is not None:
+            group.linger.cancel()
+        group.task.cancel()
+        del self._groups[group.key]
+        self._sleeping.pop(group, None)
+        self._idleness.add(-1)
+
+
+async def _acquire(lane: asyncio.Semaphore, seconds: float) -> bool:
+    try:
+        async with asyncio.timeout(seconds):
+            return await lane.acquire()
+    except TimeoutError:
+        return False
+
+
+async def _until_polled(group: _Group) -> None:
+    while not group.waiters:
+        group.woken.clear()
+        await group.woken.wait()
+
+
+async def _ends_while_wanted(group: _Group, reading: asyncio.Task[None], seen: str) -> bool:
+    """Wait for a run. Return False if only clients remain that need a newer state than the run sees."""
+    misses = 0
+    while not reading.done():
+        misses = 0 if any(one.is_due(seen) for one in group.waiters) else misses + 1
+        if misses > 1:  # one miss may be the gap between two polls
+            return False
+        await asyncio.wait([reading], timeout=LINGER_SECONDS)
+    return True
+
+
+def _blocked(waited: float, seconds: float) -> Failure:
+    """Return the timeout of a run that could not start. It is not `Overloaded`, which clients retry with a new poll."""
+    advice = "Other slow queries kept it from running. See `raylite queries`, or set a longer timeout."
+    what = "the live query's wait for a read connection"
+    return to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))

@@ -1,0 +1,155 @@
+"""Read the tables that describe a database's vector indexes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.actors.sqlite.apsw_types import Connection, Row
+from raylite.policies import limits
+from raylite.policies.features.vectors import DISTANCE_FUNCTIONS, PREFIX, REQUESTS, IndexRequest, VectorIndex
+
+BUILDS: Final = f"{PREFIX}builds"
+MODELS: Final = f"{PREFIX}models"
+CREATE_CATALOG: Final = f"""
+    CREATE TABLE IF NOT EXISTS {BUILDS} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
+        trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, next_rowid INTEGER, problem TEXT);
+    CREATE TABLE IF NOT EXISTS {MODELS} (id INTEGER PRIMARY KEY, model BLOB)"""
+_FIELDS: Final = "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
+_ANCHOR: Final = f"'{PREFIX}' || b.id || '_anchor'"
+_ALL: Final = f"""
+    SELECT {_FIELDS}, ifnull(s.tbl_name, ''), ifnull((SELECT name FROM pragma_index_info({_ANCHOR})), '')
+    FROM {BUILDS} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index' AND s.name = {_ANCHOR} ORDER BY b.id"""
+_OF_COLUMN: Final = f"""
+    SELECT {_FIELDS}, ?1, c.name
+    FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS} AS b CROSS JOIN pragma_index_info(i.name) AS c
+    WHERE i.name = {_ANCHOR} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
+_REQUEST_FIELDS: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+    dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
+"""The casts avoid the decoding of text that is not UTF-8."""
+_REQUEST_FOR: Final = (
+    f"SELECT {_REQUEST_FIELDS}, NULL FROM {REQUESTS} WHERE table_name = ? AND column_name = ?"
+)
+_EXISTS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
+
+
+class Build(msgspec.Struct, frozen=True):
+    """One version of the index of a column. A column has two while the newer one is being built.
+
+    The names of the table and the column come from the build's anchor, an empty SQLite index on the column. They
+    therefore follow a rename, and are empty once the table has been dropped.
+
+    Attributes:
+        next_rowid: The rows from this one on are not indexed yet. None once the build is complete.
+    """
+
+    id: int
+    metric: str
+    dimensions: int
+    trained_rows: int
+    probes: int
+    oversampling: int
+    recall: float
+    next_rowid: int | None
+    problem: str
+    table: str
+    column: str
+
+    @property
+    def name(self) -> str:
+        """The name of the vec1 table, which also begins the names of the build's other objects."""
+        return f"{PREFIX}{self.id}"
+
+    @property
+    def pending(self) -> str:
+        """The name of the table with the rowids whose entries in the vec1 table are out of date."""
+        return f"{self.name}_pending"
+
+
+def has_table(connection: Connection, name: str) -> bool:
+    """Return whether a table of exactly this name exists."""
+    return bool(list(connection.execute(_EXISTS, (name,), can_cache=False)))
+
+
+def builds(connection: Connection) -> list[Build]:
+    """Return all builds, the oldest first."""
+    if not has_table(connection, BUILDS):
+        return []
+    return [_build(row) for row in connection.execute(_ALL, can_cache=False)]
+
+
+def builds_of(connection: Connection, table: str, column: str) -> list[Build]:
+    """Return the builds of a column, the oldest first. Raise `apsw.SQLError` if the database has no index."""
+    return [_build(row) for row in connection.execute(_OF_COLUMN, (table, column))]
+
+
+def _build(row: Row) -> Build:
+    return msgspec.convert(dict(zip(Build.__struct_fields__, row, strict=True)), Build)
+
+
+def request_of(connection: Connection, build: Build, *, with_model: bool = True) -> IndexRequest:
+    """Return the request that creates the same index again."""
+    models = connection.execute(f"SELECT model FROM {MODELS} WHERE id = ?", (build.id,)) if with_model else ()
+    model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
+    return IndexRequest(
+        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.probes,
+        build.oversampling, build.recall, model,
+    )  # fmt: skip
+
+
+def requests(
+    connection: Connection, *, with_models: bool = True, limit: int = -1
+) -> list[IndexRequest | None]:
+    """Return the waiting requests, the oldest first. Any writer can add one, so a malformed request is None."""
+    if not has_table(connection, REQUESTS):
+        return []
+    model = "CAST(model AS BLOB)" if with_models else "NULL"
+    sql = f"SELECT {_REQUEST_FIELDS}, {model} FROM {REQUESTS} ORDER BY rowid LIMIT {limit}"
+    return [_request(row) for row in connection.execute(sql, can_cache=False)]
+
+
+def request_for(connection: Connection, table: str, column: str) -> IndexRequest | None:
+    """Return the waiting request to create a column's index, without its model.
+
+    Raises:
+        apsw.SQLError: The database has no table of requests.
+    """
+    found = [_request(row) for row in connection.execute(_REQUEST_FOR, (table, column))]
+    return next((one for one in found if one is not None and one.dimensions), None)
+
+
+def _request(row: Row) -> IndexRequest | None:
+    try:
+        texts = [one.decode() if isinstance(one, bytes) else one for one in row[:3]]
+        fields = dict(zip(IndexRequest.__struct_fields__, (*texts, *row[3:]), strict=True))
+        request = msgspec.convert(fields, IndexRequest)
+    except (UnicodeDecodeError, msgspec.ValidationError):
+        return None
+    is_valid = request.metric in DISTANCE_FUNCTIONS and 0 <= request.dimensions <= limits.VECTOR_DIMENSIONS
+    return request if is_valid and 0 <= request.recall <= 1 else None
+
+
+def column_key(one: Build | IndexRequest | VectorIndex) -> tuple[bytes, bytes]:
+    """Return the names of the table and the column in the form in which SQLite compares them."""
+    return one.table.encode().lower(), one.column.encode().lower()
+
+
+def indexes(connection: Connection) -> list[VectorIndex]:
+    """Describe the newest version of each index. An index whose request still waits counts as being built."""
+    found = {
+        column_key(one): VectorIndex(
+            one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall,
+            one.next_rowid is not None, one.problem,
+        )
+        for one in builds(connection)
+        if one.table
+    }  # fmt: skip
+    for one in filter(None, requests(connection, with_models=False)):
+        if one.dimensions:
+            found[column_key(one)] = VectorIndex(
+                one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall, building=True
+            )
+        elif (dropped := found.get(column_key(one))) is not None:
+            found[column_key(one)] = msgspec.structs.replace(dropped, building=True)
+    return [found[key] for key in sorted(found)]

@@ -1,0 +1,103 @@
+"""Reduce the vector indexes in a copy of a database to the requests that build them again.
+
+Exports and imports carry only those requests. An export is then an ordinary SQLite database, and vec1 never reads an
+index from a file that a user supplied.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+import msgspec
+
+from raylite.actors.features.vectors import catalog
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.vector_guard import creates_requests, internal_names
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, IndexRequest
+from raylite.policies.sql.tokens import quoted, tokens, unquoted
+
+_IS_INTERNAL: Final = f"CAST(name AS TEXT) LIKE '{PREFIX.replace('_', '~_')}%' ESCAPE '~'"
+_OBJECTS: Final = (
+    f"SELECT lower(type), CAST(name AS TEXT) FROM sqlite_schema WHERE {_IS_INTERNAL} ORDER BY type = 'table'"
+)
+_DEFINITIONS: Final = "SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"
+_DAMAGED: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
+
+
+def take_indexes(connection: Connection) -> list[IndexRequest] | None:
+    """Remove the indexes and return their requests, or None if nothing was removed. vec1 must not be loaded.
+
+    Raises:
+        ParameterError: The tables that describe the indexes are damaged.
+    """
+    try:
+        if not list(connection.execute(_OBJECTS)):
+            return None
+        builds = [one for one in catalog.builds(connection) if one.table]
+        requests = [catalog.request_of(connection, one) for one in builds]
+        requests += filter(None, catalog.requests(connection))
+        _drop_objects(connection)
+    except _DAMAGED as error:
+        raise ParameterError(
+            f"the tables that describe the vector indexes are damaged: {error}",
+            f"Drop the tables whose names begin with {PREFIX}, and create the indexes again after the import.",
+        ) from error
+    newest = {catalog.column_key(one): one for one in requests}
+    return [one for one in newest.values() if one.dimensions]
+
+
+def reduce_indexes(connection: Connection) -> bool:
+    """Replace the indexes with their requests. Return whether the database changed. See `take_indexes`."""
+    requests = take_indexes(connection)
+    for request in requests or ():
+        connection.execute(CREATE_REQUESTS)
+        values = msgspec.structs.astuple(request)
+        connection.execute(f"INSERT INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values)
+    return requests is not None
+
+
+def check_definitions(connection: Connection) -> None:
+    """Raise `ParameterError` if an object of an untrusted file could reach vec1. Call `reduce_indexes` first."""
+    for name, sql in connection.execute(_DEFINITIONS):
+        label, text = (one.decode(errors="replace") if isinstance(one, bytes) else "" for one in (name, sql))
+        lowered = text.lower()
+        if "vec1" in lowered and _module(text) == "vec1":
+            raise ParameterError(
+                f"cannot import the SQLite file, because {label!r} is a vec1 table",
+                "Copy its vectors to an ordinary table and drop it. After the import, call `create_vector_index`.",
+            )
+        if (
+            PREFIX in lowered
+            and not creates_requests(text)
+            and (reserved := next(internal_names(text), None))
+        ):
+            raise ParameterError(
+                f"cannot import the SQLite file, because {label!r} uses the reserved name {reserved!r}",
+                "Drop or change that object first.",
+            )
+
+
+def _module(sql: str) -> str:
+    """Return the module of a CREATE VIRTUAL TABLE statement, or ""."""
+    found = list(tokens(sql))
+    words = [one.text.upper() for one in found]
+    if words[1:2] != ["VIRTUAL"] or "USING" not in words[:-1]:
+        return ""
+    return unquoted(found[words.index("USING") + 1]).lower()
+
+
+def _drop_objects(connection: Connection) -> None:
+    """Without its module, a virtual table can only be deleted from the schema. It has no pages of its own."""
+    defensive = connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
+    connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
+    connection.execute(
+        "PRAGMA writable_schema=ON;"
+        f"DELETE FROM sqlite_schema WHERE {_IS_INTERNAL} AND type = 'table' AND rootpage = 0;"
+        "PRAGMA writable_schema=RESET"
+    )
+    connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, defensive)
+    for kind, name in list(connection.execute(_OBJECTS)):
+        if kind in ("table", "index", "trigger", "view"):
+            connection.execute(f"DROP {kind!s} IF EXISTS {quoted(str(name))}")

@@ -1,0 +1,183 @@
+"""The SQL functions through which queries and triggers use vector indexes (docs/guides/vector-search.md)."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from typing import Final, cast
+
+import apsw
+import msgspec
+
+from raylite.actors.features.vectors import catalog, vec1
+from raylite.actors.features.vectors.catalog import Build
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.actors.sqlite.authorizer import Authorizer
+from raylite.actors.sqlite.vector_guard import check_statement
+from raylite.policies import limits
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.vectors import (
+    ELEMENT_BYTES,
+    MAX_SQUARED_NORM,
+    MIN_OVERSAMPLING,
+    PREFIX,
+    TUNED_K,
+    IndexRequest,
+    describe_mismatch,
+)
+from raylite.policies.query import Value
+
+CHECK: Final = "raylite_vector_check"
+CHANGED: Final = "raylite_vector_changed"
+_PROBE_GROWTH: Final = 0.3
+"""Ten times as many neighbours are spread over about twice as many buckets."""
+_CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
+_TYPES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
+
+
+class VectorFunctions:
+    """The vector functions of one connection.
+
+    Attributes:
+        is_used: Whether the database may have vector indexes, or requests for them. Only a writer uses it.
+        is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
+        set_profiling: Switches the connection's profile callback on or off. The tracer provides it.
+    """
+
+    def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
+        self._connection, self._authorizer = connection, authorizer
+        self.is_used = self.is_due = False
+        self.set_profiling: Callable[[bool], None] = lambda _: None
+        self._changes = 0
+        create = connection.create_scalar_function
+        # The flags make SQLite call the function once for each statement, and keep it out of indexes.
+        create(
+            "raylite_vector_metric", self._metric, 2, flags=apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_DIRECTONLY
+        )
+        for arguments in (4, 5):
+            create("raylite_vector_candidates", self._candidates, arguments, flags=apsw.SQLITE_DIRECTONLY)
+        create("raylite_vector_indexes", self._indexes, 0, flags=apsw.SQLITE_DIRECTONLY)
+        create(CHECK, self._check, 4)
+        create(CHANGED, self._changed, 0)
+
+    def inspect(self, sql: str, cursor: apsw.Cursor) -> None:
+        """Check a user's statement before it runs, and note whether it can concern an index."""
+        if PREFIX in sql.lower():
+            check_statement(sql, readonly=cursor.is_readonly)
+            if not cursor.is_readonly:
+                self.is_used = self.is_due = True
+        elif self.is_used and self._authorizer.schema:
+            self.is_due = True
+
+    @contextmanager
+    def trusted(self) -> Generator[None]:
+        """Let raylite's own SQL, and the SQL that vec1 runs for it, bypass the authorizer and the profile callback.
+
+        vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
+        """
+        before, self._authorizer.own = self._authorizer.own, True
+        self.set_profiling(False)
+        try:
+            yield
+        finally:
+            self._authorizer.own = before
+            self.set_profiling(True)
+
+    def _indexes(self) -> str:
+        with self.trusted():
+            return msgspec.json.encode(catalog.indexes(self._connection)).decode()
+
+    def _metric(self, table: Value, column: Value) -> str | None:
+        index = self._current_build(table, column) or self._waiting_request(table, column)
+        return index.metric if index else None
+
+    def _waiting_request(self, table: Value, column: Value) -> IndexRequest | None:
+        try:
+            with self.trusted():
+                return catalog.request_for(self._connection, str(table), str(column))
+        except apsw.SQLError:
+            return None
+
+    def _current_build(self, table: Value, column: Value) -> Build | None:
+        """Return the newest complete build of a column, or else the one in progress."""
+        if not (isinstance(table, str) and isinstance(column, str)):
+            raise ParameterError("the names of the table and the column of a vector search must be text")
+        try:
+            with self.trusted():
+                found = catalog.builds_of(self._connection, table, column)
+        except apsw.SQLError:
+            return None
+        return max(found, key=lambda one: (one.next_rowid is None, one.id), default=None)
+
+    def _candidates(
+        self, table: Value, column: Value, query: Value, k: Value, effort: Value = 1
+    ) -> str | None:
+        """Return a JSON array of rowids that should include the `k` nearest rows, or NULL if the search must be exact.
+
+        The first `MIN_OVERSAMPLING * k` elements come from the index, nearest first, and are null if it has fewer.
+        The array ends with the rows that changed since the index was last updated.
+        """
+        if not (isinstance(k, int) and k > 0 and isinstance(effort, int | float) and 0 <= effort < math.inf):
+            raise ParameterError(
+                "a vector search needs a positive integer for k, and an effort of at least 0"
+            )
+        build = self._current_build(table, column)
+        if build is None:
+            return None
+        _check_query(query, build)
+        if not (effort and build.trained_rows and build.next_rowid is None):
+            return None
+        k = max(k, TUNED_K)
+        count = k * max(MIN_OVERSAMPLING, build.oversampling * effort)
+        if count > limits.VECTOR_CANDIDATES:
+            return None
+        probes = math.ceil(build.probes * effort * (k / TUNED_K) ** _PROBE_GROWTH)
+        try:
+            with self.trusted():
+                pending = self._rowids(f"{build.pending} LIMIT {limits.VECTOR_CANDIDATES}")
+                if len(pending) == limits.VECTOR_CANDIDATES:
+                    return None
+                nearest = self._rowids(f"{build.name}(?, ?)", query, f"{{k:{int(count)},nprobe:{probes}}}")
+        except apsw.Error as error:
+            if vec1.is_unreadable(error):  # for example, another version of vec1 wrote this state
+                return None
+            raise
+        changed = set(pending)
+        ranked = [one for one in nearest if one not in changed]
+        padding = [None] * (MIN_OVERSAMPLING * k - len(ranked))
+        return msgspec.json.encode([*ranked, *padding, *pending]).decode()
+
+    def _rowids(self, source: str, *params: Value) -> list[int]:
+        """One JSON text is cheaper than many rows, because each row releases the GIL."""
+        sql = f"SELECT json_group_array(id) FROM (SELECT rowid AS id FROM {source})"
+        [(found,)] = self._connection.execute(sql, params)
+        return msgspec.json.decode(cast("str", found), type=list[int])
+
+    def _check(self, build_id: Value, kind: Value, size: Value, squared_norm: Value) -> None:
+        """Raise unless the value that a trigger describes is NULL or a valid vector."""
+        if kind == "null" or (isinstance(squared_norm, float) and squared_norm <= MAX_SQUARED_NORM):
+            return
+        with self.trusted():
+            found = catalog.builds(self._connection)
+        for build in found:
+            if build.id == build_id and isinstance(size, int):
+                problem = describe_mismatch(str(kind), size, build.dimensions)
+                error = apsw.ConstraintError(f"the vector for {build.table}.{build.column} {problem}")
+                error.extendedresult = apsw.SQLITE_CONSTRAINT_TRIGGER  # type: ignore[attr-defined]
+                raise error
+
+    def _changed(self) -> None:
+        self._changes += 1
+        if self._changes % _CHANGES_PER_STEP == 0:
+            self.is_due = True
+
+
+def _check_query(query: Value, build: Build) -> None:
+    size = len(query) if isinstance(query, bytes) else 0
+    fits = isinstance(query, bytes) and size == ELEMENT_BYTES * build.dimensions
+    if fits and math.hypot(*array("f", cast("bytes", query))) ** 2 <= MAX_SQUARED_NORM:
+        return
+    problem = describe_mismatch(_TYPES[type(query)], size, build.dimensions)
+    raise ParameterError(f"the query vector for {build.table}.{build.column} {problem}")

@@ -1,0 +1,58 @@
+"""Run the steps of the vector indexer between a primary's writes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Final
+
+from raylite.actors.platform import machine
+from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.request import FileJob
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error
+
+_RETRY: Final = Backoff(0.05, 60.0)
+_ATTEMPTS: Final = 14
+"""About three minutes. Each attempt resets the idle timer, so endless retries would prevent hibernation."""
+
+
+class VectorIndexing:
+    """Queues one step at a time like any other write, so that clients' writes run between the steps."""
+
+    def __init__(
+        self,
+        file: PrimaryFile,
+        run: Callable[[str, float, FileJob], Awaitable[tuple[Ran, Bookmark]]],
+        hold: Callable[[Coroutine[object, object, None]], object],
+    ) -> None:
+        self._vectors, self._run, self._hold = file.engine.vectors, run, hold
+        self._is_running = False
+
+    def start_if_due(self) -> None:
+        """Start working if the last write, or the opening of the database, left work."""
+        if self._vectors.is_due and not self._is_running:
+            self._is_running = True
+            self._hold(self._work())
+
+    async def _work(self) -> None:
+        failures = 0
+        try:
+            while self._vectors.is_due and failures < _ATTEMPTS:
+                if await self._step():
+                    failures = 0
+                else:
+                    await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
+                    failures += 1
+        finally:
+            self._is_running = False
+
+    async def _step(self) -> bool:
+        """Return whether the step succeeded. Searches are correct either way, because they read unindexed rows."""
+        try:
+            ran, _ = await self._run("", limits.TRANSFER_SECONDS, PrimaryFile.index_vectors)
+        except Error:
+            return False
+        return ran.execution.error is None

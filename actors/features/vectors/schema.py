@@ -1,0 +1,106 @@
+"""The SQL that creates the objects of one build of a vector index."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raylite.actors.features.vectors.catalog import Build
+from raylite.actors.features.vectors.functions import CHANGED, CHECK
+from raylite.actors.sqlite.apsw_types import Connection
+from raylite.policies.features.vectors import NOT_INTERNAL, squared_norm_sql
+from raylite.policies.sql.tokens import quoted
+
+_TRIGGERS: Final = ("insert", "update", "delete", "before_insert", "before_update")
+_CONSTRAINTS: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS c
+    WHERE i.origin != 'c' AND c.key"""
+_OWN_TRIGGERS: Final = "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
+_NEWER_TRIGGER: Final = f"""SELECT 1 FROM sqlite_schema
+    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {NOT_INTERNAL}
+    AND rowid > (SELECT min(rowid) FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?2) LIMIT 1"""
+
+
+def create_statements(build: Build) -> Iterator[str]:
+    """Yield the statements that create everything except the triggers and the vec1 table."""
+    # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
+    yield f"CREATE INDEX {build.name}_anchor ON {quoted(build.table)} ({quoted(build.column)}) WHERE 0"
+    if build.trained_rows:
+        yield f"CREATE TABLE {build.pending} (id INTEGER PRIMARY KEY)"
+
+
+def drop_statements(build: Build) -> Iterator[str]:
+    """Yield the statements that drop whatever remains of a build."""
+    yield from _drop_triggers(build)
+    yield f"DROP INDEX IF EXISTS {build.name}_anchor"
+    yield f"DROP TABLE IF EXISTS {build.pending}"
+    yield f"DROP TABLE IF EXISTS {build.name}"
+
+
+def is_preceded(connection: Connection, build: Build) -> bool:
+    """Return whether a user's trigger runs before those of the build, because SQLite runs the newest one first.
+
+    Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
+    """
+    return bool(list(connection.execute(_NEWER_TRIGGER, (build.table, f"{build.name}_*"), can_cache=False)))
+
+
+def trigger_statements(connection: Connection, build: Build) -> list[str]:
+    """Return the statements that make the build's triggers match its table and run first. There may be none."""
+    wanted = list(_create_triggers(connection, build))
+    stored = [sql for (sql,) in connection.execute(_OWN_TRIGGERS, (f"{build.name}_*",), can_cache=False)]
+    if stored == wanted and not is_preceded(connection, build):
+        return []
+    return [*_drop_triggers(build), *wanted]
+
+
+def _drop_triggers(build: Build) -> Iterator[str]:
+    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGERS)
+
+
+def _create_triggers(connection: Connection, build: Build) -> Iterator[str]:
+    name, table, column = build.name, quoted(build.table), quoted(build.column)
+    new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
+    check = f"SELECT {CHECK}({build.id}, typeof({new}), length({new}), {squared_norm_sql(new, build.dimensions)});"
+    note_new = note_old = ""
+    if build.trained_rows:
+        note_new, note_old = (
+            _note(build, "SELECT new._rowid_ AS id"),
+            _note(build, "SELECT old._rowid_ AS id"),
+        )
+        yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {note_old} END"
+        yield from _replace_triggers(connection, build)
+    yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {note_new} END"
+    body = f"{check} {note_old} {note_new}"
+    yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
+
+
+def _note(build: Build, select: str) -> str:
+    """Add rowids to the pending table. OR IGNORE would not do, because the outer statement's clause overrides it."""
+    pending = build.pending
+    return (
+        f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} AND {CHANGED}() IS NULL;"
+    )
+
+
+def _replace_triggers(connection: Connection, build: Build) -> Iterator[str]:
+    """REPLACE fires no trigger for the rows that it deletes, so note each row that conflicts with a new one.
+
+    Only the table's own constraints count. If a separate unique index were dropped, each write would scan the table.
+    """
+    constraints: dict[object, list[str]] = {}
+    columns: dict[str, None] = {}
+    table = quoted(build.table)
+    for index, name, collation in connection.execute(_CONSTRAINTS, (build.table,), can_cache=False):
+        column = quoted(str(name))
+        constraints.setdefault(index, []).append(
+            f"t.{column} = new.{column} COLLATE {quoted(str(collation))}"
+        )
+        columns[column] = None
+    notes = " ".join(
+        _note(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
+        for terms in constraints.values()
+    )
+    if notes:
+        yield f"CREATE TRIGGER {build.name}_before_insert BEFORE INSERT ON {table} BEGIN {notes} END"
+        event = f"UPDATE OF {', '.join(columns)}"
+        yield f"CREATE TRIGGER {build.name}_before_update BEFORE {event} ON {table} BEGIN {notes} END"

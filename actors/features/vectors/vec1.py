@@ -1,0 +1,144 @@
+"""Load SQLite's vec1 extension, and check models before vec1 sees them.
+
+vec1 trusts its input. A model with inconsistent flags makes it read a null pointer, for example. Only raylite's own
+SQL therefore uses vec1's virtual tables (docs/internals/vector-indexes.md).
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from contextlib import closing, suppress
+from functools import cache, partial
+from typing import Final, NoReturn
+
+import apsw
+import msgspec
+from apsw import sqlite_extra
+
+from raylite.policies import limits
+from raylite.policies.errors import NotAllowed
+from raylite.policies.features.vectors import ELEMENT_BYTES, MAX_SQUARED_NORM
+
+PATH: Final = sqlite_extra.path("vec1") if sqlite_extra.has("vec1") else None
+_REFUSED: Final = {
+    "vec1_train": "Training cannot be interrupted. Use `create_vector_index`, which trains in the client.",
+    "vec1_config": "The setting would affect other clients. Pass `effort` to `vector_search` instead.",
+}
+_SCALARS: Final = {
+    "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
+}  # fmt: skip
+"""The functions that a CHECK constraint can call, with their numbers of arguments."""
+_HEADER: Final = struct.Struct(">6I")
+"""The version, flags, dimensions, codebooks, buckets and metric of a model."""
+_VERSION: Final = 4
+_FLAGS: Final = 1
+"""Product quantization of whole vectors, without a rotation."""
+_METRICS: Final = {"l2": 1, "cosine": 2}
+_CODEBOOK_ENTRIES: Final = 256
+
+
+def load(connection: apsw.Connection) -> None:
+    """Load the whole extension into a connection that runs no user's SQL."""
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
+    connection.load_extension(str(PATH))
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
+
+
+def load_restricted(connection: apsw.Connection) -> None:
+    """Load the extension, if APSW has it, without the parts that SQL must not reach.
+
+    The functions are replaced rather than denied, because the authorizer does not see a call in a DEFAULT clause.
+    """
+    if PATH is None:
+        return
+    load(connection)
+    connection.create_module("vec1cat", None)
+    _add_from_json(connection)
+    for name in _REFUSED:
+        for arguments in (1, 2):
+            connection.create_scalar_function(name, partial(_refuse, name), arguments)
+
+
+def add_scalars(connection: apsw.Connection) -> None:
+    """Give the scalar functions to a connection that must not have the extension, such as one to an untrusted file."""
+    if PATH is None:
+        return
+
+    @cache
+    def scratch() -> apsw.Connection:
+        made = apsw.Connection(":memory:")
+        load(made)
+        return made
+
+    def call(sql: str, *values: apsw.SQLiteValue) -> apsw.SQLiteValue:
+        result: apsw.SQLiteValue = scratch().execute(sql, values).get
+        return result
+
+    for name, count in _SCALARS.items():
+        sql = f"SELECT {name}({', '.join('?' * count)})"
+        connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)
+    _add_from_json(connection)
+
+
+def _add_from_json(connection: apsw.Connection) -> None:
+    """vec1's own function reports malformed JSON as a lack of memory, and parses a constant again for each row."""
+    flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
+    connection.create_scalar_function("vec1_from_json", _from_json, 1, flags=flags)
+
+
+def _from_json(*values: apsw.SQLiteValue) -> bytes | None:
+    (text,) = values
+    if text is None:
+        return None
+    if isinstance(text, str):
+        if len(text) > limits.SQL_BYTES:  # Python's objects do not count towards SQLite's heap limit
+            raise apsw.SQLError(f"vec1_from_json: the text has more than {limits.SQL_BYTES:,} characters")
+        with suppress(msgspec.DecodeError):
+            if numbers := msgspec.json.decode(text, type=list[float]):
+                return array("f", numbers).tobytes()
+    raise apsw.SQLError("vec1_from_json: the argument must be text with a JSON array of one or more numbers")
+
+
+def _refuse(name: str, *_: object) -> NoReturn:
+    raise NotAllowed(f"the function {name}", _REFUSED[name])
+
+
+def create_table(name: str) -> str:
+    """Return the SQL that creates an empty index. Its one parameter is the model."""
+    return (
+        f"CREATE VIRTUAL TABLE {name} USING vec1(vector); INSERT INTO {name} (cmd, arg) VALUES ('rebuild', ?)"
+    )
+
+
+def model_problem(model: bytes, metric: str, dimensions: int) -> str:
+    """Return why a model is unusable, or "". Only the kind of model that raylite trains is accepted."""
+    if len(model) < _HEADER.size:
+        return "the model is truncated"
+    version, flags, elements, codebooks, buckets, distance = _HEADER.unpack_from(model)
+    if version != _VERSION:
+        return f"the model has vec1's format {version}, but this release of raylite reads format {_VERSION}"
+    if (flags, elements, distance) != (_FLAGS, dimensions, _METRICS[metric]):
+        return "the model was not trained for this index"
+    if not (
+        limits.VECTOR_TRAINED_DIMENSIONS <= codebooks <= elements and 2 <= buckets <= limits.VECTOR_BUCKETS
+    ):
+        return "the model's header is corrupt"
+    values = _CODEBOOK_ENTRIES * codebooks * -(-elements // codebooks) + buckets * elements
+    if len(model) != _HEADER.size + ELEMENT_BYTES * values:
+        return "the model has the wrong size"
+    limit = MAX_SQUARED_NORM**0.5
+    if not all(abs(one) <= limit for one in array("f", model[_HEADER.size :])):
+        return "the model contains NaN, infinity or a value that is too large"
+    with closing(apsw.Connection(":memory:")) as scratch:
+        try:
+            load(scratch)
+            scratch.execute(create_table("trial"), (model,))
+        except (apsw.SQLError, apsw.ExtensionLoadingError) as error:
+            return f"the installed vec1 cannot read the model: {error}"
+    return ""
+
+
+def is_unreadable(error: apsw.Error) -> bool:
+    """Return whether vec1 failed because of an index's format or content, rather than the disk or a timeout."""
+    return isinstance(error, apsw.SQLError) or getattr(error, "extendedresult", 0) == apsw.SQLITE_CORRUPT_VTAB

@@ -1,0 +1,1 @@
+"""The cluster of `raylite.local()`: every actor in one process, without Ray."""

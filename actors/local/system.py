@@ -1,0 +1,357 @@
+"""A whole system in one process, on one event loop and without Ray: for tests, notebooks and small programs.
+
+Its actors are those of any other system, and so are its files: `raylite up` goes on with them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from raylite.actors.cluster import data_format, preflight
+from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster.handles import RayCluster, RayStatuses
+from raylite.actors.cluster.locations import Locations
+from raylite.actors.cluster.system import cold_address
+from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.core import messages as m
+from raylite.actors.follower.follower import Follower
+from raylite.actors.host.host import Host
+from raylite.actors.local.restarts import Restarts
+from raylite.actors.platform import machine
+from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.registry import Registry
+from raylite.actors.replica.replica import Replica
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service.rpc import NOT_RUNNING
+from raylite.actors.service.service import Service, actor_in_words
+from raylite.actors.stream.codec import decode_payload, encode_payload
+from raylite.actors.stream.hello import derive_key
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.config import checked_config
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.quorum import Member, Members
+from raylite.policies.regions import Regions
+from raylite.policies.system import (
+    REGISTRY,
+    REGISTRY_DATABASE,
+    ROUTING,
+    Node,
+    PrimaryConfig,
+    ReplicaConfig,
+    Settings,
+    Site,
+    SystemRecord,
+    follower_name,
+    primary_name,
+    replica_name,
+)
+
+HERE = "local"
+"""The one node, and its region."""
+_LOOPBACK = "127.0.0.1"
+
+
+class LocalSystem:
+    """Its actors by name, on the loop that `start` was awaited on; other loops may `call` them, too."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self._directory = path, DataDirectory(path)
+        self._makers: dict[str, Callable[[_Around], Any]] = {}
+        self._arounds: dict[str, _Around] = {}
+        self._services: dict[str, Any] = {}
+        self._ending: set[asyncio.Task[None]] = set()
+        self._restarts = Restarts()
+        self._is_stopping = False
+        self._locations = Locations(self.call_process)
+
+    async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
+        """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
+        self._loop = asyncio.get_running_loop()
+        await asyncio.to_thread(data_format.check, self._directory.path)
+        self._directory.own()
+        await asyncio.to_thread(self._directory.await_journals)
+        checked_config(overrides, self._directory.read_config())  # fail before anything is changed
+        record = self._directory.record((self._directory.holding(),))
+        key, cold = (
+            derive_key(record.secret.encode(), record.system_id),
+            cold_address(self._directory, record, ""),
+        )
+        path, regions = str(self._directory.path), Regions()
+        retention = self._directory.retention(0)
+        settings = Settings(
+            record.system_id,
+            path,
+            key,
+            regions,
+            False,
+            (HERE,),
+            cold,
+            0.0,
+            retention,
+            self._directory.update_config(overrides),
+        )
+        await asyncio.to_thread(preflight.check_process, settings, _LOOPBACK)
+        names = [follower_name(number) for number in range(limits.FOLLOWERS)]
+        for number, name in enumerate(names):
+            self._begin_follower(name, os.path.join("followers", str(number)), settings)
+        await asyncio.gather(*(self.call(name, "endpoint") for name in names))  # their journals are open then
+        members = self._directory.registry_members() or await self._join(record, names)
+        base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
+        answers = [
+            await self._tell(one.follower, m.Found(record.registry_id, one.incarnation, members, base))
+            for one in members.current
+        ]
+        data_format.check_followers(answers)
+        sites = tuple(Site(name, HERE, HERE) for name in names)
+        cluster = _Cluster(self, settings)
+        place = cluster.directory(record.registry_id, "primary")
+        config = PrimaryConfig(record.registry_id, REGISTRY_DATABASE, members, HERE, place)
+        self.begin_routing()
+        self.begin(
+            REGISTRY, lambda around: Registry(config, settings, around, cluster, sites, record.rebuilt)
+        )
+        await self.call(REGISTRY, "ready", seconds=limits.START_SECONDS)
+        return settings
+
+    def _begin_follower(self, name: str, directory: str, settings: Settings) -> None:
+        self.begin(name, lambda around: Follower(name, HERE, directory, settings, around))
+
+    async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
+        joined = [await self._tell(name, m.Join(record.registry_id)) for name in names]
+        named = zip(names, joined, strict=True)
+        members = Members(
+            tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
+        )
+        self._directory.set_registry_members(members)
+        return members
+
+    async def _tell(self, follower: str, message: m.ToFollower) -> object:
+        """What it answers."""
+        answer: bytes = await self.call(follower, "ask", encode_payload(message))
+        return decode_payload(answer)
+
+    def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
+        """Starts an actor unless there is one of that name."""
+        if name not in self._services:
+            self._restarts.cancel(name)
+            self._makers[name], self._arounds[name] = make, _Around(self, name)
+            self._services[name] = make(self._arounds[name])
+
+    def begin_routing(self) -> None:
+        """The actor that tells routers of changes."""
+        self.begin(ROUTING, Routing)
+
+    async def end(self, name: str) -> None:
+        """Stop an actor, without a restart."""
+        self._restarts.cancel(name)
+        if name in self._services:
+            await self._fence(name).stop()
+
+    def leave(self, name: str, around: _Around) -> None:
+        """Stop the actor that has these surroundings. A successor with the same name is left alone."""
+        if self._arounds.get(name) is around:
+            self._hold(self._fence(name).stop())
+
+    def crash(self, name: str, around: _Around, error: BaseException) -> None:
+        """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
+        if self._arounds.get(name) is around:
+            traceback.print_exception(error)
+            make = self._makers[name]
+            self._hold(self._restart(name, self._fence(name), make))
+
+    def _fence(self, name: str) -> Any:
+        service = self._services.pop(name)
+        del self._makers[name], self._arounds[name]
+        if isinstance(service, Service | Registry):
+            service.fence()
+        return service
+
+    async def _restart(self, name: str, service: Any, make: Callable[[_Around], Any]) -> None:
+        await service.stop()
+        if not self._is_stopping:
+            self._restarts.schedule(name, lambda: self.begin(name, make))
+
+    def _hold(self, work: Any) -> None:
+        task = self._loop.create_task(work)
+        self._ending.add(task)
+        task.add_done_callback(self._ending.discard)
+
+    @property
+    def copies(self) -> list[str]:
+        """The names of all primaries and replicas."""
+        return [name for name in self._services if name.startswith(("primary:", "replica:"))]
+
+    @property
+    def hosts(self) -> list[str]:
+        """The names of all hosts."""
+        return [name for name in self._services if name.startswith(HOST_PREFIX)]
+
+    def has(self, name: str) -> bool:
+        """Whether there is such an actor."""
+        return name in self._services
+
+    async def call(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """See `handles.call`."""
+        return await self._locations.call(actor, method, *arguments, seconds=seconds)
+
+    async def call_process(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """See `handles.call_process`."""
+        work = self._answer(actor, method, arguments)
+        try:
+            async with asyncio.timeout(seconds):
+                if asyncio.get_running_loop() is self._loop:
+                    return await work
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+        except TimeoutError:
+            raise Unreachable(
+                actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
+            ) from None
+
+    async def _answer(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
+        service = self._services.get(actor)
+        if service is None:
+            raise Unreachable(actor_in_words(actor), NOT_RUNNING)
+        try:
+            return await getattr(service, method)(*arguments)
+        except Error:
+            raise
+        except Exception as error:
+            raise Unreachable(
+                actor_in_words(actor), f"the {method!r} request failed with {type(error).__name__}: {error}"
+            ) from error
+
+    async def stop(self) -> None:
+        """Ends all actors: who asks others first, followers last. Another process may own the directory then."""
+        self._is_stopping = True
+        self._restarts.cancel_all()
+        for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
+            await self.end(name)
+        await asyncio.gather(*self._ending, return_exceptions=True)
+        self._directory.disown()
+
+
+class _Around(RayStatuses):
+    """What an actor, or a driver, sees of the system."""
+
+    def __init__(self, system: LocalSystem, name: str) -> None:
+        self._system, self._name = system, name
+
+    async def call_process(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
+
+    def host(self) -> str:
+        return _LOOPBACK
+
+    async def keep_spare(self, mark: Path) -> None:
+        """There are no processes to start."""
+
+    def keep_log(self, folder: Path, actor: str) -> None:
+        """It is the program's own log that tells."""
+
+    def gauge(self, name: str, value: float, **tags: str) -> None:
+        """Nobody gathers them."""
+
+    def leave(self) -> None:
+        self._system.leave(self._name, self)
+
+    def exit(self) -> None:
+        self._system.leave(self._name, self)
+
+    def crash(self, error: BaseException) -> None:
+        self._system.crash(self._name, self, error)
+
+    async def keep_policy(self, policy: bytes) -> None:
+        """The routing actor keeps it, and lives as long as the system."""
+
+    async def kept_policy(self) -> bytes:
+        return b""
+
+
+class _Cluster(RayCluster):
+    """What the registry has the system do."""
+
+    def __init__(self, system: LocalSystem, settings: Settings) -> None:
+        super().__init__(settings)
+        self._system = system
+
+    async def call_process(
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
+
+    async def start_host(
+        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
+        descriptors = machine.here.descriptors() // 2 // self._settings.config.hosts_per_node
+        self._system.begin(name, lambda around: Host(name, region, self._settings, around, descriptors))
+
+    async def hosts(self) -> Sequence[str]:
+        return self._system.hosts
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
+        self._system.begin(
+            primary_name(config.database), lambda around: Primary(config, self._settings, around)
+        )
+
+    async def start_replica(
+        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        place = self.directory(entry.database_id, f"replica-{region}")
+        config = ReplicaConfig(entry.database_id, entry.name, region, place)
+        self._system.begin(
+            replica_name(entry.name, region), lambda around: Replica(config, self._settings, around)
+        )
+
+    async def kill(self, actor: str) -> None:
+        await self._system.end(actor)
+
+    async def copies(self) -> Sequence[str]:
+        return self._system.copies
+
+    async def whereabouts(self, actor: str) -> Whereabouts:
+        return Whereabouts(HERE, pid=os.getpid()) if self._system.has(actor) else Whereabouts()
+
+    async def publish(self, table: RoutingTable) -> None:
+        await self.call(ROUTING, "publish", table)
+
+    async def replace_routing(self) -> None:
+        await self.kill(ROUTING)
+        self._system.begin_routing()
+
+    async def nodes(self) -> list[Node]:
+        return [Node(HERE, HERE)]
+
+    async def draining(self) -> Mapping[str, bool]:
+        return {}
+
+    async def start_followers(self, sites: Sequence[Site]) -> None:
+        """Nobody can end them."""
+
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+        return Survey(tuple(sites))
+
+    async def note_registry_members(self, members: Members) -> None:
+        """They are asked whoever it is that starts the registry: there is one place to look."""
+
+
+def surroundings(system: LocalSystem) -> RayStatuses:
+    """What a driver in this process needs to use it."""
+    return _Around(system, "driver")

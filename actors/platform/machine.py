@@ -1,0 +1,239 @@
+"""What a process takes from the machine that it runs on: clocks, threads, locks of files, and chance.
+
+All code of actors and routers asks `here` for these, and nothing else. So the same code runs in a simulation, which
+puts a machine of its own there: its time jumps, its threads take turns, its chance is a seed's
+(`tests/simulation/system`). What runs before there is a system, or knows Ray, may use the real ones.
+
+Every call that differs between Linux and macOS also goes through `here`, which passes it to `actors/kernel`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import queue
+import random
+import resource
+import secrets
+import select
+import socket
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from raylite.actors.platform import kernel
+
+_kernel: Final = kernel.load()
+_kernel.prepare_process()
+_BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
+_SOCKET_PATH_BYTES: Final = 103
+"""The longest path of a Unix socket on macOS. Linux allows four more bytes."""
+
+
+class Machine:
+    """The real machine."""
+
+    def boottime(self) -> float:
+        """Seconds on the clock that leases count on: it goes on while the machine is suspended."""
+        return time.clock_gettime(_BOOT_CLOCK)
+
+    def wall_us(self) -> int:
+        """The wall clock, microseconds since 1970. It may be wrong, and step."""
+        return time.time_ns() // 1000
+
+    def boot(self) -> str:
+        """The id of this boot: a restart of the machine gives another one."""
+        return _kernel.boot_id()
+
+    def sleep(self, seconds: float) -> None:
+        """Blocks this thread."""
+        time.sleep(seconds)  # simulated machines pass the time otherwise
+
+    def thread(self, work: Callable[[], object], name: str) -> threading.Thread:
+        """A thread that has begun, and that does not keep its process from ending."""
+        thread = threading.Thread(target=work, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def event(self) -> threading.Event:
+        """A flag that threads wait for."""
+        return threading.Event()
+
+    def signal(self) -> threading.Lock:
+        """Return a held lock, which one thread releases to wake another. It costs less than an event."""
+        lock = threading.Lock()
+        lock.acquire()
+        return lock
+
+    def condition(self) -> threading.Condition:
+        """A lock, and waiting for what changes under it."""
+        return threading.Condition()
+
+    def queue(self) -> queue.SimpleQueue[Any]:
+        """Hands things to a thread that waits for them."""
+        return queue.SimpleQueue()
+
+    def lock_file(self, descriptor: int) -> None:
+        """Takes the lock of an open file until that is closed or the process ends; raises `BlockingIOError`."""
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def share_file(self, descriptor: int) -> None:
+        """Takes that lock beside others who share it; raises `BlockingIOError` if one has it alone."""
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def unlock_file(self, descriptor: int) -> None:
+        """Gives the lock back."""
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+    def sync_data(self, descriptor: int) -> None:
+        """Make a file's contents and size survive a power failure. Never retry after an `OSError`."""
+        _kernel.sync_data(descriptor)
+
+    def sync(self, descriptor: int) -> None:
+        """Make a file with all its metadata, or the names in a directory, survive a power failure."""
+        _kernel.sync(descriptor)
+
+    def allocate(self, descriptor: int, offset: int, size: int) -> None:
+        """Extend a file with zeros to at least `offset + size` bytes, and reserve disk blocks for the new part.
+
+        No other process may extend the file meanwhile.
+        """
+        _kernel.allocate(descriptor, offset, size)
+
+    def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
+        """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
+        return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
+
+    def has_lost_reader(self, descriptor: int) -> bool:
+        """Return whether the other end of a pipe or socket is closed, without writing to it."""
+        poller = select.poll()
+        poller.register(descriptor, select.POLLOUT)  # macOS reports a hang-up only with a requested event
+        return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
+
+    def memory_barrier(self) -> None:
+        """Keep earlier loads of shared memory before later loads, and earlier stores before later stores."""
+        if not _kernel.KEEPS_MEMORY_ORDER:
+            # Python has no fence. On AArch64, no access crosses a release that is followed by an acquire.
+            lock = threading.Lock()
+            lock.acquire()
+            lock.release()
+            lock.acquire()
+
+    def listen_beside(self, host: str, port: int) -> socket.socket | None:
+        """Where other processes of this machine reach who listens at that address with half the work of TCP.
+
+        None where there is no such thing, or the name is taken.
+        """
+        return _kernel.listen_locally(_beside(host, port))
+
+    def dial_beside(self, host: str, port: int) -> socket.socket | None:
+        """A connection to who listens there, if that is a process of this machine and user; None: dial the address."""
+        return _kernel.connect_locally(_beside(host, port))
+
+    def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
+        """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
+        _kernel.set_tcp_timeout(connected, seconds)
+
+    def descriptors(self) -> int:
+        """Return how many file descriptors this process may have open."""
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+    def limit_memory(self, extra_bytes: int) -> bool:
+        """Make allocations fail once this process's address space has grown by `extra_bytes`.
+
+        Return False if the operating system has no such limit. Another process must then watch `resident_bytes`.
+        """
+        return _kernel.limit_memory(extra_bytes)
+
+    def inherit_oom_score(self) -> None:
+        """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
+        _kernel.inherit_oom_score()
+
+    def release_memory(self) -> None:
+        """Return the free pages inside this process's heap to the operating system. Blocks for a moment."""
+        _kernel.release_memory()
+
+    def name_thread(self, name: str) -> None:
+        """Give the calling thread a name of at most seven characters, by which `thread_usage` finds it."""
+        _kernel.name_thread(name)
+
+    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+        """Return a count that changes whenever the named thread of a process has run, and its CPU time in seconds.
+
+        The count is None if the thread runs or waits for a CPU now. The result is (None, 0) if the operating system
+        does not say.
+        """
+        return _kernel.thread_usage(pid, name)
+
+    def resident_bytes(self, pid: int) -> int:
+        """Return the physical memory that a process of this user occupies, or 0 if it has exited."""
+        import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
+
+        try:
+            return int(psutil.Process(pid).memory_info().rss)
+        except psutil.Error:
+            return 0
+
+    def random(self) -> float:
+        """From 0 to 1."""
+        return random.random()
+
+    def token(self, size: int) -> bytes:
+        """Bytes that nobody can guess, and that occur once."""
+        return secrets.token_bytes(size)
+
+
+def _beside(host: str, port: int) -> str:
+    """Return a socket name that is as unique on a machine as the port."""
+    return f"raylite {host} {port}"
+
+
+here = Machine()
+"""The machine that this process runs on."""
+
+
+def boottime() -> float:
+    """See `Machine.boottime`."""
+    return here.boottime()
+
+
+def wall_us() -> int:
+    """See `Machine.wall_us`."""
+    return here.wall_us()
+
+
+def wall() -> float:
+    """The wall clock, seconds since 1970."""
+    return here.wall_us() / 1e6
+
+
+def token_hex(size: int) -> str:
+    """`size` bytes that nobody can guess, and that occur once, as hexadecimal digits."""
+    return here.token(size).hex()
+
+
+def socket_temp_directory(path_bytes: int) -> str:
+    """Return a directory for temporary files in which a Unix socket can have a relative path of this length.
+
+    The default directory of macOS is too long for the sockets of a Ray node.
+    """
+    default = tempfile.gettempdir()
+    return default if len(os.fsencode(default)) + 1 + path_bytes <= _SOCKET_PATH_BYTES else "/tmp"
+
+
+def describe_cause(error: BaseException, known_path: str = "") -> str:
+    """Describe an exception without Python's `[Errno N]` prefix.
+
+    The file name is omitted if it equals `known_path`, which the surrounding message already shows.
+    """
+    if not isinstance(error, OSError) or not error.strerror:
+        return str(error) or type(error).__name__
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)  # asyncio replaces this text with the address as a tuple
+    if error.filename is None or str(error.filename) == known_path:
+        return error.strerror
+    return f"{error.strerror} ({error.filename})"

@@ -1,0 +1,48 @@
+"""Lets other processes of a node tell whether an actor's event loop runs, without the actor's help.
+
+The loop wakes at a fixed interval. A loop that the kernel neither runs nor queues for a CPU for several intervals is
+stopped, deadlocked or blocked on a disk. A loop that is only short of CPU time never looks like that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from raylite.actors.platform import machine
+
+PROGRESS_SECONDS: Final = 1.5
+"""Time for which an event loop must stand still to count as hung."""
+_TICK_SECONDS: Final = 0.5
+_SAMPLES: Final = 15
+_THREAD_NAME: Final = "loop"
+
+
+class Progress(NamedTuple):
+    """Whether an event loop has stood still for `PROGRESS_SECONDS`, and the CPU time that it has used in all."""
+
+    is_still: bool
+    cpu_seconds: float = 0.0
+
+
+def show_progress() -> None:
+    """Make the running event loop visible to `observe`, for as long as the loop lives."""
+    loop = asyncio.get_running_loop()
+    machine.here.name_thread(_THREAD_NAME)
+
+    def tick() -> None:
+        loop.call_later(_TICK_SECONDS, tick)
+
+    tick()
+
+
+async def observe(pid: int) -> Progress:
+    """Watch the event loop of a process until it runs, or for `PROGRESS_SECONDS`."""
+    first, cpu_seconds = machine.here.thread_usage(pid, _THREAD_NAME)
+    if first is None:
+        return Progress(False, cpu_seconds)
+    for _ in range(_SAMPLES):  # counted, so that a pause of the whole machine is no evidence
+        await asyncio.sleep(PROGRESS_SECONDS / _SAMPLES)
+        if machine.here.thread_usage(pid, _THREAD_NAME)[0] != first:
+            return Progress(False, cpu_seconds)
+    return Progress(True, cpu_seconds)

@@ -1,0 +1,1 @@
+"""The interfaces that the Ray, local and simulated clusters implement."""

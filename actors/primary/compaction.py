@@ -1,0 +1,68 @@
+"""Tells followers which entries cold storage holds, and tells a follower again if it was away or behind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raylite.actors.core import messages as m
+from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.progress import Peer, State
+from raylite.actors.service.links import Link
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.quorum import Member
+
+
+class Trims:
+    """The trims of one primary. A follower trims only up to the commit position that it knows."""
+
+    def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
+        self._core, self._link = core, link
+        self._held: Bookmark | None = None
+        self._done: set[str] = set()
+        self._due: set[str] = set()
+
+    def start(self, held: Bookmark) -> None:
+        """Send a trim up to this committed entry to all followers."""
+        self._held, self._done, self._due = held, set(), set()
+        for peer in self._peers():
+            self._send(peer, held)
+
+    def is_owed(self, peer_id: str) -> bool:
+        """Return whether this follower has not acknowledged the latest trim."""
+        return self._held is not None and peer_id not in self._done
+
+    def repeat(self, peer_id: str) -> None:
+        """Send an unacknowledged trim again once this follower has caught up."""
+        if self.is_owed(peer_id):
+            self._due.add(peer_id)
+
+    def tick(self) -> None:
+        """Send the repeated trims that can take effect now."""
+        if self._due and self._held is not None:
+            for peer in self._peers():
+                if peer.id in self._due and _knows(peer, self._held):
+                    self._send(peer, self._held)
+
+    def _peers(self) -> list[Peer]:
+        leader = self._core.leader
+        return [one for one in leader.peers.values() if one.member and not one.conflict] if leader else []
+
+    def _send(self, peer: Peer, held: Bookmark) -> None:
+        assert peer.member is not None, "only followers trim"
+        assert self._core.history is not None, "a leader has a history"
+        is_complete = _knows(peer, held)
+        (self._due.discard if is_complete else self._due.add)(peer.id)
+        trim = m.Trim(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
+        self._link(peer.member).post(trim, partial(self._replied, peer.id, held if is_complete else None))
+
+    def _replied(self, peer_id: str, held: Bookmark | None, reply: object) -> None:
+        if isinstance(reply, m.Trimmed) and held == self._held:
+            self._done.add(peer_id)
+
+
+def _knows(peer: Peer, held: Bookmark) -> bool:
+    """Return whether the follower was sent this entry and its commit."""
+    if peer.state is not State.STREAMING or peer.told is None:
+        return False
+    return min(peer.told.sequence, peer.next_place.sequence) >= held.sequence

@@ -1,0 +1,395 @@
+"""Carries out what a `PrimaryCore` decides: its connections to followers and replicas, and the bytes it ships."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol, cast
+
+from raylite.actors.core import leader as lead
+from raylite.actors.core import messages as m
+from raylite.actors.core import primary as core
+from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.entry_writer import Made
+from raylite.actors.core.gate import Respond, Waiting
+from raylite.actors.core.leader import Propose
+from raylite.actors.core.progress import State, peer_of
+from raylite.actors.core.sending import Ship
+from raylite.actors.core.takeover import Adopted, Ask
+from raylite.actors.platform.machine import boottime, wall_us
+from raylite.actors.primary.compaction import Trims
+from raylite.actors.primary.evidence import supply_evidence
+from raylite.actors.primary.log_reading import LogReading
+from raylite.actors.primary.outbox import Outbox
+from raylite.actors.service.links import Link
+from raylite.actors.service.service import Service
+from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.connection import Connection
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.quorum import Member, Members
+
+_RECONNECT_POLL_SECONDS = 0.005
+
+Told = Callable[[Bookmark, Error | None], None]
+"""What a response's token is here: it gets the response's bookmark, and the error that leaves instead."""
+
+
+class Owner(Protocol):
+    """Who reigns: what the core wants of the database itself."""
+
+    def begin(self, adopted: Adopted) -> None:
+        """Make the reign's first entry and hand it to `Relay.committed`."""
+
+    def replay(self, place: Bookmark) -> None:
+        """Bring the file up to this confirmed entry, then call `Relay.replayed`."""
+
+    def propose(self, members: Members) -> None:
+        """Make an entry that changes the members and hand it to `Relay.committed`."""
+
+    def confirmed(self) -> None:
+        """More is confirmed."""
+
+    def fenced(self, epoch: int) -> None:
+        """A higher epoch was promised: the reign is over."""
+
+
+class Relay:
+    """The replication traffic of one epoch. All methods belong to the event loop.
+
+    Attributes:
+        is_idle: The primary is on demand and has no work, so no timer is running.
+        member_reviews: Events that are set when the members may need attention. See `review_members`.
+    """
+
+    def __init__(self, service: Service, owner: Owner, reign: core.PrimaryCore) -> None:
+        self.core, self.cork = reign, service.cork
+        self._service, self._owner = service, owner
+        self._links: dict[str, Link] = {}
+        self._outboxes: dict[str, Outbox] = {}
+        self._replicas: dict[str, Connection] = {}
+        self._informed: set[str] = set()
+        self._confirmed_us = 0
+        self.is_idle, self._woken = False, asyncio.Event()
+        self.member_reviews: list[asyncio.Event] = []
+        self._trims = Trims(self.core, self._link)
+        self.read = LogReading(reign, self._link).read
+        service.hold(supply_evidence(reign.takeover, service, reign.name))
+        self._ticker = service.hold(self._tick())
+
+    # Events from the database
+
+    def committed(self, made: Sequence[Made]) -> None:
+        """New pieces, in the log's order."""
+        self._carry_out(self.core.committed(made, boottime()))
+
+    def replayed(self) -> None:
+        """The file is where `Owner.replay` wanted it."""
+        self._carry_out(self.core.replayed())
+
+    def finished(self, waiting: Waiting) -> None:
+        """A query has run; its response waits for what it may have seen."""
+        self._carry_out(self.core.finished(waiting, boottime()))
+
+    def stop(self) -> None:
+        """Ends the reign and answers whoever waits."""
+        self._carry_out(self.core.stop())
+        self._ticker.cancel()
+
+    async def release(self) -> None:
+        """Gives the lease up, so that a successor need not wait it out."""
+        for member in self.core.members.everyone:
+            release = m.Release(self.core.database, member.incarnation, self.core.epoch)
+            if (link := self._links.get(peer_of(member))) is not None:
+                link.post(release, lambda reply: None)
+        await asyncio.sleep(0)
+
+    def trim(self, held: Bookmark) -> None:
+        """Tells followers that cold storage holds everything up to this confirmed entry."""
+        self._carry_out(self.core.spread_commit(boottime()))
+        self._trims.start(held)
+
+    async def reconnect(self) -> None:
+        """Give the followers whose connections ended during an idle period a moment to connect and catch up."""
+        self._carry_out(self.core.spread_commit(boottime()))
+        leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
+        while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
+            if all(one.state is State.STREAMING for one in leader.peers.values() if one.answers(now)):
+                return
+            await asyncio.sleep(_RECONNECT_POLL_SECONDS)
+
+    # Leases on demand
+
+    def renew(self) -> None:
+        """See `PrimaryCore.renew`."""
+        self._carry_out(self.core.renew(boottime()))
+
+    def rejected(self) -> None:
+        """Contact the followers after a rejected query, so that a retry is judged by current facts."""
+        if self.core.on_demand:
+            self.resume()
+
+    async def has_lease(self) -> bool:
+        """Return whether the lease is valid now. An on-demand primary first tries to renew it."""
+        leader, now = self.core.leader, boottime()
+        if leader is not None and self.core.on_demand and not leader.may_answer(now):
+            decided = asyncio.Event()
+            deadline = now + limits.PEER_SILENCE_SECONDS
+            told: Told = lambda bookmark, error: decided.set()  # noqa: E731
+            self.finished(Waiting(told, leader.confirmed, False, deadline))
+            await decided.wait()
+        return leader is not None and leader.may_answer(boottime())
+
+    def resume(self) -> None:
+        """Contact all followers, also those that were silent. Each gets what it lacks."""
+        if self.core.phase is not core.Phase.OVER:
+            for peer in self._links:
+                self._trims.repeat(peer)
+            self._carry_out(self.core.resume(boottime()))
+            self._wake()
+
+    def owes(self, follower: str) -> bool:
+        """Return whether this follower is silent towards this primary, or may lack an entry or a trim."""
+        leader = self.core.leader
+        if leader is None:
+            return False
+        return leader.confirmation.unconfirmed > 0 or any(
+            not one.answers(boottime()) or self._trims.is_owed(one.id)
+            for one in leader.peers.values()
+            if one.member is not None and one.member.follower == follower
+        )
+
+    def review_members(self) -> None:
+        """Have the tasks that repair and replace followers look at the members."""
+        for due in self.member_reviews:
+            due.set()
+
+    def replace_member(self, former: Member, newcomer: Member) -> None:
+        """Begins to put one in another's place; nothing happens while a change is under way."""
+        current = self.core.members.current
+        following = tuple(newcomer if one == former else one for one in current)
+        if former in current and newcomer not in current:
+            self._carry_out(self.core.change_members(following, boottime()))
+
+    def keep_members(self) -> None:
+        """Gives up a change that still waits for its newcomer."""
+        self._carry_out(self.core.change_members(self.core.members.current, boottime()))
+
+    async def ask(self, member: Member, message: m.Join | m.Inspect) -> Payload | None:
+        """What this follower answers, whatever its incarnation; raises an `Error`."""
+        connection = self._link(member).connection
+        if connection is None:
+            raise Unreachable(member.follower, "the primary has no connection to this follower")
+        return await connection.call(message, limits.CALL_SECONDS)
+
+    # Events from the peers
+
+    def follow(self, connection: Connection, message: m.Follow) -> None:
+        """A replica asks for the stream over this connection; raises `NotPrimary`."""
+        peer, leader = message.replica, self.core.leader
+        if leader and message.confirmed.epoch > leader.epoch and leader.may_answer(boottime()):
+            # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
+            connection.post(m.Diverged(self.core.database, message.confirmed.epoch), lambda reply: None)
+        elif leader and message.confirmed.epoch > leader.epoch:
+            self.renew()  # this primary is then fenced, or has a lease at the replica's next attempt
+        self._drop_replica(peer)
+        self._replicas[peer] = connection
+        try:
+            effects = self.core.follow(peer, message.confirmed, boottime())
+        except Error:
+            del self._replicas[peer]
+            raise
+        self._service.hold(self._watch(peer, connection))
+        self._carry_out(effects)
+
+    def _link(self, member: Member) -> Link:
+        peer = peer_of(member)
+        if peer not in self._links:
+            self._links[peer] = Link(
+                self._service,
+                member.follower,
+                on_up=lambda connection: self._connected(peer),
+                on_down=lambda: self._lost(peer),
+                handler=lambda connection, payload: None,
+                on_demand=self.core.on_demand,
+            )
+        return self._links[peer]
+
+    def _connected(self, peer: str) -> None:
+        self._trims.repeat(peer)
+        self._carry_out(self.core.connected(peer, boottime()))
+
+    def _lost(self, peer: str) -> None:
+        self._replicas.pop(peer, None)
+        self._informed.discard(peer)
+        if peer in self._outboxes:
+            self._outboxes[peer].clear()
+        self.core.lost(peer)
+
+    def _drop_replica(self, peer: str) -> None:
+        connection = self._replicas.pop(peer, None)
+        if connection is not None:
+            connection.close()
+            self._lost(peer)
+
+    async def _watch(self, peer: str, connection: Connection) -> None:
+        await connection.closed
+        if self._replicas.get(peer) is connection:
+            self._lost(peer)
+
+    def _received(self, peer: str, reply: Payload | Error | None) -> None:
+        if isinstance(reply, m.FromFollower):
+            self._carry_out(self.core.received(peer, reply, boottime()))
+
+    # Effects
+
+    def _carry_out(self, effects: Sequence[core.Effect]) -> None:
+        """In order, and the first that has something to send does not wait for the others."""
+        for effect in effects:
+            match effect:
+                case Respond():
+                    cast("Told", effect.token)(effect.bookmark, effect.error)
+                case Ship():
+                    self.cork.flush()
+                    if effect.peer not in self._outboxes:
+                        assert self.core.leader is not None, "nobody else ships"
+                        window = self.core.leader.window
+                        outbox = Outbox(window, self._append, self._missing, self._service.hold)
+                        self._outboxes[effect.peer] = outbox
+                    self._outboxes[effect.peer].ship(effect)
+                case Ask():
+                    self._ask(effect)
+                case Forward():
+                    self._append(effect, list(effect.pieces))
+                case Fetch():
+                    self._fetch(effect)
+                case Rebase():
+                    self._rebase(effect)
+                case lead.Diverge():
+                    self._diverge(effect.peer)
+                case lead.Confirmed():
+                    self._confirmed_us = wall_us()
+                    self._owner.confirmed()
+                case _:
+                    self._tell_owner(effect)
+        if self.is_idle and self.core.has_work(boottime()):
+            self._wake()
+
+    def _wake(self) -> None:
+        self.is_idle = False
+        self._woken.set()
+        for link in self._links.values():
+            link.want()
+
+    def _tell_owner(self, effect: core.Effect) -> None:
+        match effect:
+            case core.Begin():
+                self._owner.begin(effect.adopted)
+            case core.Replay():
+                self._owner.replay(effect.place)
+            case Propose():
+                self._owner.propose(effect.members)
+                self.review_members()
+            case lead.Fenced():
+                self._owner.fenced(effect.epoch)
+            case _:
+                raise TypeError(f"no one carries out {effect}")
+
+    def _ask(self, effect: Ask) -> None:
+        peer = peer_of(effect.member)
+        self._link(effect.member).post(effect.message, lambda reply: self._received(peer, reply))
+
+    def _missing(self, peer: str, first: int) -> None:
+        self._carry_out(self.core.missing(peer, first, boottime()))
+
+    def _append(self, effect: Ship | Forward, pieces: list[bytes]) -> None:
+        leader = self.core.leader
+        peer = effect.peer
+        if leader is None or peer not in leader.peers or self.core.phase is core.Phase.OVER:
+            return
+        member = leader.peers[peer].member
+        if member is None:
+            connection = self._replicas.get(peer)
+        else:
+            connection = (self._links.get(peer) or self._link(member)).connection
+        if connection is None:
+            return
+        epochs: tuple[tuple[int, int], ...] = ()
+        newest: Bookmark | None = None
+        if member is None and peer not in self._informed and self.core.history is not None:
+            self._informed.add(peer)
+            epochs, newest = self.core.history.epochs, leader.confirmed
+        message = m.Append(
+            self.core.database,
+            member.incarnation if member else "",
+            effect.number,
+            leader.epoch,
+            self.core.directory,
+            effect.previous,
+            pieces,
+            effect.place,
+            effect.confirmed,
+            self._confirmed_us,
+            epochs,
+            newest,
+            self.core.on_demand,
+        )
+        connection.post(message, partial(self._received, peer))
+
+    def _fetch(self, effect: Fetch) -> None:
+        request = m.Read(self.core.database, effect.source.incarnation, effect.after, limits.READ_BYTES)
+        self._link(effect.source).post(request, lambda reply: self._fetched(effect, reply))
+
+    def _fetched(self, effect: Fetch, reply: Payload | Error | None) -> None:
+        if not isinstance(reply, m.FromFollower):
+            reply = m.Unknown(self.core.database, 0)
+        pieces = describe_all(reply.after, reply.pieces) if isinstance(reply, m.Pieces) else []
+        self._carry_out(self.core.fetched(effect.peer, reply, pieces, boottime()))
+
+    def _rebase(self, effect: Rebase) -> None:
+        leader = self.core.leader
+        member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
+        if leader is not None and member is not None:
+            message = m.Rebase(leader.database, member.incarnation, effect.number, leader.epoch, effect.base)
+            self._link(member).post(message, lambda reply: self._received(effect.peer, reply))
+
+    def _diverge(self, peer: str) -> None:
+        """The core has forgotten this replica: one that does not make its copy anew must ask for the stream again."""
+        if peer in self._replicas:
+            diverged = m.Diverged(self.core.database, self.core.epoch)
+            self._replicas[peer].post(diverged, lambda reply: None)
+            self._drop_replica(peer)
+
+    async def _tick(self) -> None:
+        while True:
+            for member in self.core.contacts:
+                self._link(member).want()
+            self._forget_former({peer_of(member) for member in self.core.contacts})
+            self._carry_out(self.core.tick(boottime()))
+            if self.core.is_stranded(boottime()):
+                raise Unreachable(
+                    f"database {self.core.name!r}",
+                    "the primary is restarting, because no follower that responds has the log "
+                    "that the primary chose during failover",
+                )
+            self._trims.tick()
+            if self.core.on_demand:
+                await self._wait_for_work()
+            await asyncio.sleep(limits.TICK_SECONDS)
+
+    async def _wait_for_work(self) -> None:
+        leader = self.core.leader
+        if not self.core.has_work(boottime()):
+            self.is_idle = True
+            self._woken.clear()
+            await self._woken.wait()
+        elif leader is not None and leader.heals:
+            self.review_members()
+
+    def _forget_former(self, contacts: set[str]) -> None:
+        """Nobody is dialled that is neither a member nor to become one."""
+        for peer in [one for one in self._links if one not in contacts]:
+            self._links.pop(peer).close()

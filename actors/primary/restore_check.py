@@ -1,0 +1,104 @@
+"""The periodic test restore of a database from cold storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from raylite.actors.cold import pools
+from raylite.actors.cold.access import as_problem
+from raylite.actors.cold.schedule import start_delay
+from raylite.actors.platform import machine, threads
+from raylite.actors.storage.files import full_or
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.status import Verified
+
+Clock = Callable[[], float]
+
+
+class _Note(msgspec.Struct, frozen=True):
+    """Of the last drill. at: seconds since 1970; found: None before the first one, which is due as if it was not."""
+
+    at: float
+    found: Verified | None
+
+
+class Drill:
+    """Now and then restores the database from cold storage alone and compares the two: that a restore works is known
+    only once it was done.
+
+    The schedule survives a failover, because the file `note` records the last test. `clock` is the wall clock.
+    """
+
+    def __init__(self, verify: Callable[[], Awaitable[Verified]], note: Path, clock: Clock) -> None:
+        self._verify, self._path, self._clock = verify, note, clock
+        self._last = _read(note)
+        self._failed, self._failures = "", 0
+
+    @property
+    def age_seconds(self) -> float | None:
+        """How long ago the last one was; None if there was none here."""
+        return max(0.0, self._clock() - self._last.at) if self._last and self._last.found else None
+
+    @property
+    def problem(self) -> str:
+        """What the last one found, or why there was none, in words; "" if all was well."""
+        found = self._last.found if self._last else None
+        if found and found.problems:
+            return (
+                f"the restore test from cold storage failed at {found.bookmark}: {'; '.join(found.problems)}"
+            )
+        return self._failed
+
+    async def run(self) -> None:
+        """One after the other, for ever. After one that failed the next is due as if it had not been."""
+        if self._last is None:  # spread, so that many databases do not do it at once
+            # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
+            before = 0.8 * limits.DRILL_SECONDS * machine.here.random()
+            with contextlib.suppress(Error):
+                await self._keep(_Note(self._clock() - before, None))
+        while True:
+            await asyncio.sleep(self._pause())
+            try:
+                async with pools.drill_turn():
+                    found = await self._verify()
+                await self.passed(found)
+            except Error as error:
+                self._failed = f"cold storage could not be verified: {as_problem(error)}"
+                self._failures += 1
+
+    async def passed(self, found: Verified) -> None:
+        """Record the result of a scheduled or manual verification."""
+        await self._keep(_Note(self._clock(), found))
+        self._failed, self._failures = "", 0
+
+    async def _keep(self, note: _Note) -> None:
+        self._last = note
+        await threads.run(_write, self._path, note)
+
+    def _pause(self) -> float:
+        if self._failures:
+            longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failures, 9)
+            return min(longer, limits.DRILL_SECONDS * 0.1)
+        assert self._last is not None, "it was noted at the start"
+        due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.here.random()) - (self._clock() - self._last.at)
+        return min(due, limits.DRILL_SECONDS) if due > 0 else start_delay(-due, limits.DRILL_SECONDS)
+
+
+def _read(path: Path) -> _Note | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Note)
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def _write(path: Path, note: _Note) -> None:
+    try:
+        path.write_bytes(msgspec.json.encode(note))
+    except OSError as error:
+        raise full_or(error, str(path)) from error

@@ -1,0 +1,1 @@
+"""The catalogue of databases and tokens, which is itself a replicated database."""

@@ -1,0 +1,398 @@
+"""The registry's tables, read and written through its own database."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+import msgspec
+
+from raylite.actors.registry.catalogue import schema
+from raylite.actors.stream.codec import from_failure
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import (
+    ConstraintError,
+    Corrupt,
+    DatabaseExists,
+    DatabaseNotFound,
+    NotAllowed,
+)
+from raylite.policies.placement.replication import Replication
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
+from raylite.policies.quorum import Members
+from raylite.policies.rebuilt import Rebuilt
+
+COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
+_ENTRIES = (
+    f"SELECT {COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
+    " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
+)
+_AWAKE = "state IN ('active', 'recovering')"
+"""The condition of the partial index `awake`."""
+_WITHOUT_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
+
+Ask = Callable[[Query], Awaitable[Answer | Failure]]
+
+
+class Deleted(msgspec.Struct, frozen=True):
+    """A tombstone. `members` is None if they are unknown, and `deleted_us` is Unix time in microseconds."""
+
+    database_id: str
+    members: Members | None
+    deleted_us: int
+
+
+class Former(msgspec.Struct, frozen=True):
+    """A deleted database. Each field before `deleted` is a column of both `databases` and `former`."""
+
+    name: str
+    region: str
+    replication: str
+    placement: str
+    deleted: Deleted
+
+
+_SETTINGS = ", ".join(Former.__struct_fields__[:-1])
+"""The columns that a tombstone keeps, and that undelete restores."""
+
+
+class Catalogue:
+    """The tables of databases and tombstones. A write is durable when its method returns."""
+
+    def __init__(self, database_id: str, ask: Ask) -> None:
+        self._database_id, self._ask = database_id, ask
+
+    async def prepare(self) -> None:
+        """See `schema.migrate`."""
+        await schema.migrate(self._run_all)
+
+    async def confirm(self) -> None:
+        """Raise an `Error` unless this registry has a lease, and so no successor has changed the catalogue."""
+        await self.run("SELECT 1")
+
+    async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
+        """Add a database in the state CREATING. It succeeds the deleted database with the id `former`, if any.
+
+        Raises:
+            DatabaseExists: The name is taken.
+            NotAllowed: The database is a fork that was given up as abandoned.
+        """
+        values = (
+            entry.database_id, entry.name, _encoded(entry.members), entry.region, ",".join(entry.replicas),
+            entry.replication, entry.created_us, DatabaseState.CREATING.value, entry.placement,
+        )  # fmt: skip
+        new = [
+            Statement(f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{{}}')", values)
+        ]
+        if former:
+            became = "UPDATE former SET became = ?1 WHERE ?2 IN (id, became)"
+            new.append(Statement(became, (entry.database_id, former)))
+        if entry.fork:
+            fork = (entry.database_id, entry.fork.parent, entry.fork.bookmark, entry.fork.time_us)
+            new += [
+                Statement("INSERT INTO forks (id, parent, bookmark, time_us) VALUES (?, ?, ?, ?)", fork),
+                Statement("INSERT INTO deleted (id, deleted_us) VALUES (?, 0)", (entry.database_id,)),
+                Statement("DELETE FROM deleted WHERE id = ?", (entry.database_id,)),
+            ]
+        try:
+            await self._run_all(*new)
+        except ConstraintError:
+            if await self.run("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
+                raise NotAllowed(
+                    f"creating the fork {entry.name!r} after its deadline",
+                    "The fork took so long that raylite treated it as abandoned. Create the fork again.",
+                ) from None
+            raise DatabaseExists(entry.name) from None
+
+    async def update(self, entry: DatabaseEntry, members: Members | None = None) -> None:
+        """Store a database's state, replication and placement, and its members if they are given."""
+        await self.run(
+            "UPDATE databases SET state = ?, replication = ?, replicas = ?, placement = ?, hosts = ?,"
+            " members = coalesce(?, members) WHERE id = ?",
+            entry.state.value,
+            entry.replication,
+            ",".join(entry.replicas),
+            entry.placement,
+            msgspec.json.encode(entry.hosts).decode(),
+            _encoded(members),
+            entry.database_id,
+        )
+
+    async def note_members(self, database_id: str, members: Members) -> None:
+        """Store the members of an active database. For any other, the note comes from a deposed primary."""
+        update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
+        await self.run(update, _encoded(members), database_id)
+
+    async def find(self, database_id: str) -> DatabaseEntry | None:
+        """Return the database with this id, or None."""
+        rows = await self.run(f"{_ENTRIES} WHERE id = ?", database_id)
+        return _entry(rows[0]) if rows else None
+
+    async def resolve(self, key: str) -> DatabaseEntry:
+        """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
+        database_id = (
+            "coalesce((SELECT id FROM databases WHERE id = ?1),"
+            " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
+            " (SELECT id FROM databases WHERE name = ?1))"
+        )
+        rows = await self.run(f"{_ENTRIES} WHERE id = {database_id}", key)
+        if not rows:
+            raise DatabaseNotFound(key)
+        return _entry(rows[0])
+
+    async def get(self, name: str) -> DatabaseEntry:
+        """Return the database with this name, or raise `DatabaseNotFound`."""
+        found = await self.named(name)
+        if found is None:
+            raise DatabaseNotFound(name)
+        return found
+
+    async def named(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
+        """Return the database with this name. With `after_writes` the read waits behind the queued writes."""
+        select = Statement(f"{_ENTRIES} WHERE name = ?", (name,))
+        rows = await self._run_all(select, expect_read=not after_writes)
+        return _entry(rows[0]) if rows else None
+
+    async def existing(self, database_ids: Sequence[str]) -> set[str]:
+        """Return those of the ids that belong to a database."""
+        ids = msgspec.json.encode(database_ids).decode()
+        rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
+        return {str(row[0]) for row in rows}
+
+    async def ids(self) -> list[str]:
+        """Return the ids of all databases."""
+        found: list[str] = []
+        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PART}"
+        while rows := await self.run(select, found[-1] if found else ""):
+            found += (str(row[0]) for row in rows)
+        return found
+
+    async def all(self, *, awake: bool = False) -> list[DatabaseEntry]:
+        """Return all databases, or the awake ones, by name."""
+        found: list[DatabaseEntry] = []
+        while part := await self.page(found[-1].name if found else "", limits.CATALOGUE_PART, awake=awake):
+            found += part
+        return found
+
+    async def page(
+        self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
+    ) -> list[DatabaseEntry]:
+        """Return some databases in the order of their names. See `Registry.page`."""
+        condition, values = _matching(pattern, awake)
+        select = f"{_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
+        return [_entry(row) for row in await self.run(select, after, *values, limit, offset)]
+
+    async def count(self, pattern: str = "", *, awake: bool = False) -> int:
+        """Return the number of databases that match. The number of all databases needs no scan."""
+        condition, values = _matching(pattern, awake)
+        select = f"SELECT count(*) FROM databases WHERE {condition}"
+        ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
+        assert isinstance(count, int), "the table is STRICT"
+        return count
+
+    async def with_members(self, followers: Collection[str], after: str, limit: int) -> list[DatabaseEntry]:
+        """As `page`, for the databases in which one of the followers is a member."""
+        condition, values = _having(followers)
+        select = f"{_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
+        return [_entry(row) for row in await self.run(select, after, *values, limit)]
+
+    async def count_with_members(self, followers: Collection[str]) -> int:
+        """Return the number of databases in which one of the followers is a member."""
+        condition, values = _having(followers)
+        ((count,),) = await self.run(f"SELECT count(*) FROM databases WHERE {condition}", *values)
+        assert isinstance(count, int), "a count is an integer"
+        return count
+
+    async def extend_replicas(self, regions: Sequence[str]) -> None:
+        """Add the regions to those databases that are not awake and whose replication includes them."""
+        for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
+            before = _regions(replicas)
+            wanted = Replication.parse(str(replication)).wanted({*regions, *before})
+            if not {*wanted} <= {*before}:
+                update = f"UPDATE databases SET replicas = ? WHERE replication = ? AND replicas = ? AND NOT {_AWAKE}"
+                await self.run(update, ",".join(wanted), replication, replicas)
+
+    async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
+        """Replace a database with its tombstone, which frees its name."""
+        members = msgspec.msgpack.encode(entry.members)
+        note = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
+        await self._run_all(
+            Statement(note, (entry.database_id, members, deleted_us)),
+            Statement(
+                f"INSERT OR IGNORE INTO former (id, became, {_SETTINGS})"
+                f" SELECT id, '', {_SETTINGS} FROM databases WHERE id = ?",
+                (entry.database_id,),
+            ),
+            Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
+            Statement("DELETE FROM forks WHERE id = ?", (entry.database_id,)),
+            Statement("DELETE FROM rebuilt WHERE id = ?", (entry.database_id,)),
+        )
+
+    async def deleted(self, until_us: int = (1 << 63) - 1) -> list[str]:
+        """Return the ids of the tombstones up to a time, oldest first."""
+        rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
+        return [str(row[0]) for row in rows]
+
+    async def untold(self) -> list[Deleted]:
+        """Return the oldest tombstones whose data the followers may still have, up to a limit."""
+        rows = await self.run(
+            "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
+            limits.CATALOGUE_PART,
+        )
+        return [_deleted(row) for row in rows]
+
+    async def note_told(self, database_id: str) -> None:
+        """Record that all followers have dropped a deleted database."""
+        await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
+
+    async def last_deleted(self, name: str) -> Former | None:
+        """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
+        rows = await self.run(
+            f"SELECT {_SETTINGS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
+            "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
+            "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
+            name,
+        )
+        if not rows:
+            return None
+        name, region, replication, placement = map(str, rows[0][:-3])
+        return Former(name, region, replication, placement, _deleted(rows[0][-3:]))
+
+    async def note_stray(self, database_id: str, deleted_us: int) -> None:
+        """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""
+        await self.run(
+            "INSERT OR IGNORE INTO deleted (id, members, deleted_us) "
+            "SELECT ?1, NULL, ?2 WHERE NOT EXISTS (SELECT 1 FROM databases WHERE id = ?1)",
+            database_id,
+            deleted_us,
+        )
+
+    async def forget(self, database_id: str) -> None:
+        """Remove a tombstone whose objects have left cold storage, provided that the followers have dropped it too.
+
+        The former id of a restored database stays.
+        """
+        await self._run_all(
+            Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
+            Statement(
+                "DELETE FROM former WHERE id = ?1 AND became = '' AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = ?1)",
+                (database_id,),
+            ),
+        )
+
+    async def was_rebuilt_for(self, system_id: str) -> bool:
+        """Return whether `rebuild` has run for this system."""
+        return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
+
+    async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:
+        """Record the recovery points by database id and remove all members, in one transaction.
+
+        Tombstones lose their members too. The catalogue's history then diverges from the lost system's.
+        """
+        insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
+        await self._run_all(
+            Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
+            Statement(f"UPDATE databases SET {_WITHOUT_LOG}", ()),
+            Statement("UPDATE deleted SET members = NULL", ()),
+            Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
+        )
+
+    async def rebuild_one(self, database_id: str, rebuilt: Rebuilt) -> None:
+        """As `rebuild`, for one database."""
+        insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
+        await self._run_all(
+            Statement(f"UPDATE databases SET {_WITHOUT_LOG} WHERE id = ?", (database_id,)),
+            Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
+        )
+
+    async def run(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
+        """Run one statement and return its rows. A SELECT runs on a read connection."""
+        return await self._run_all(Statement(sql, params), expect_read=sql.startswith("SELECT"))
+
+    async def _run_all(
+        self, *statements: Statement, expect_read: bool = False
+    ) -> Sequence[tuple[Value, ...]]:
+        """Run statements in one transaction, and return the rows of the last."""
+        mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
+        seconds = DEFAULT_CONFIG.query_seconds
+        query = Query(self._database_id, mode, statements, "", seconds, True, expect_read=expect_read)
+        answer = await self._ask(query)
+        if expect_read and answer == NEEDS_WRITER:
+            return await self._run_all(*statements)
+        if isinstance(answer, Failure):
+            raise from_failure(answer)
+        return answer.results[-1].rows
+
+
+def _matching(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
+    condition = _AWAKE if awake else "TRUE"
+    return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
+
+
+def _having(followers: Collection[str]) -> tuple[str, list[bytes]]:
+    """An encoded name begins with its length, so `follower:1` does not match `follower:10`."""
+    names = [msgspec.msgpack.encode(one) for one in followers]
+    return " OR ".join(["instr(members, ?)"] * len(names)) or "FALSE", names
+
+
+def _encoded(members: Members | None) -> bytes | None:
+    return None if members is None else msgspec.msgpack.encode(members)
+
+
+def _regions(text: Value) -> tuple[str, ...]:
+    return tuple(one for one in str(text).split(",") if one)
+
+
+def _deleted(row: Sequence[Value]) -> Deleted:
+    database_id, members, deleted_us = row
+    assert isinstance(deleted_us, int), "the table is STRICT"
+    return Deleted(str(database_id), _members(members), deleted_us)
+
+
+def _members(encoded: Value) -> Members | None:
+    if not isinstance(encoded, bytes):
+        return None
+    try:
+        return msgspec.msgpack.decode(encoded, type=Members | None)
+    except (ValueError, RecursionError) as error:
+        raise Corrupt(
+            "the catalogue of databases", "a database's list of followers", "the list cannot be decoded"
+        ) from error
+
+
+def _rebuilt(encoded: Value) -> Rebuilt | None:
+    if encoded is None:
+        return None
+    try:
+        return msgspec.json.decode(str(encoded), type=Rebuilt)
+    except (ValueError, RecursionError) as error:
+        raise Corrupt(
+            "the catalogue of databases", "a database's recovery record", "the record cannot be decoded"
+        ) from error
+
+
+def _fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
+    return Fork(str(parent), str(bookmark), time_us) if isinstance(time_us, int) else None
+
+
+def _entry(row: tuple[Value, ...]) -> DatabaseEntry:
+    database_id, name, members, region, replicas, replication, created_us = row[:7]
+    state_name, placement, hosts, *fork, rebuilt = row[7:]
+    assert isinstance(created_us, int), "the table is STRICT"
+    state = DatabaseState(str(state_name))
+    entry = DatabaseEntry(
+        str(database_id),
+        str(name),
+        _members(members),
+        str(region),
+        _regions(replicas),
+        str(replication),
+        created_us,
+        _fork(*fork),
+        not state.is_awake,
+        _rebuilt(rebuilt),
+        str(placement),
+        state=state,
+    )
+    return entry if hosts == "{}" else entry.in_hosts(msgspec.json.decode(str(hosts), type=dict[str, str]))

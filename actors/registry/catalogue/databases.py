@@ -1,0 +1,137 @@
+"""Serializes the changes to each database, and keeps the catalogue and its mirror in memory in step."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Generator
+from typing import Final
+
+import msgspec
+
+from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.errors import DatabaseNotFound, Unreachable
+from raylite.policies.quorum import Members
+from raylite.policies.rebuilt import Rebuilt
+
+_LOCK_SECONDS: Final = 2 * limits.START_SECONDS
+"""Time that a change waits for earlier changes to the same database."""
+
+
+class Databases:
+    """The desired state of the cluster.
+
+    Invariant: a task holds a name's lock while it changes that database or starts or stops its actors, and it holds no
+    other lock of this class.
+
+    Args:
+        catalogue: The durable state.
+        in_doubt: Called with a database's name after a write whose outcome is unknown.
+    """
+
+    def __init__(self, catalogue: Catalogue, in_doubt: Callable[[str], None]) -> None:
+        self.catalogue, self.awake, self._in_doubt = catalogue, AwakeDatabases(), in_doubt
+        self._locks: dict[str, asyncio.Lock] = {}
+        self._lock_users: Counter[str] = Counter()
+        self._stale: set[str] = set()
+
+    async def load(self) -> None:
+        """Read the awake databases from the catalogue."""
+        for entry in await self.catalogue.all(awake=True):
+            self.awake.put(entry.name, entry)
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether a task holds or awaits the lock of any database."""
+        return bool(self._locks)
+
+    def active(self, name: str) -> DatabaseEntry | None:
+        """Return the database if it is known to be active. This needs no lock."""
+        entry = self.awake.by_name.get(name)
+        return entry if entry and entry.state is DatabaseState.ACTIVE and name not in self._stale else None
+
+    async def get(self, name: str, database_id: str = "") -> DatabaseEntry:
+        """Return the database with this name, and with this id if one is given. Raises `DatabaseNotFound`."""
+        entry = self.active(name) or await self.catalogue.get(name)
+        if database_id not in ("", entry.database_id):
+            raise DatabaseNotFound(name)
+        return entry
+
+    @contextlib.asynccontextmanager
+    async def locked(self, name: str) -> AsyncGenerator[None]:
+        """Hold the lock of a name. While it is held, `awake` is correct for that name."""
+        lock = self._locks.setdefault(name, asyncio.Lock())
+        self._lock_users[name] += 1
+        try:
+            try:
+                async with asyncio.timeout(_LOCK_SECONDS):
+                    await lock.acquire()
+            except TimeoutError:
+                reason = f"an earlier change to the database did not finish within {_LOCK_SECONDS:g} s"
+                raise Unreachable(f"database {name!r}", reason) from None
+            try:
+                if name in self._stale:
+                    await self._reload(name)
+                yield
+            finally:
+                lock.release()
+        finally:
+            self._lock_users[name] -= 1
+            if not self._lock_users[name]:
+                del self._locks[name], self._lock_users[name]
+
+    @contextlib.asynccontextmanager
+    async def unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
+        """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
+        async with self.locked(entry.name):
+            yield await self.get(entry.name, entry.database_id)
+
+    async def note_members(self, database_id: str, members: Members) -> None:
+        """See `Registrar.note_members`. This needs no lock, because members are only a hint."""
+        entry = self.awake.by_id(database_id)
+        if entry is not None and entry.members == members:
+            return
+        await self.catalogue.note_members(database_id, members)
+        entry = self.awake.by_id(database_id)
+        if entry is not None and entry.state is DatabaseState.ACTIVE:
+            self.awake.put(entry.name, msgspec.structs.replace(entry, members=members))
+
+    # The caller of each of the following methods holds the lock.
+
+    async def commit(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
+        """Store a changed entry, with new members if they are given, and return it."""
+        with self._writing(entry.name):
+            await self.catalogue.update(entry, members)
+        noted = self.awake.by_id(entry.database_id) or entry
+        entry = msgspec.structs.replace(entry, members=members or noted.members)
+        self.awake.put(entry.name, entry)
+        return entry
+
+    async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
+        """Replace a database with its tombstone."""
+        with self._writing(entry.name):
+            await self.catalogue.delete(entry, deleted_us)
+        self.awake.put(entry.name, None)
+
+    async def rebuild(self, entry: DatabaseEntry, rebuilt: Rebuilt) -> None:
+        """Record that a database has lost its log, and where a new log begins."""
+        with self._writing(entry.name):
+            await self.catalogue.rebuild_one(entry.database_id, rebuilt)
+            await self._reload(entry.name)
+
+    @contextlib.contextmanager
+    def _writing(self, name: str) -> Generator[None]:
+        try:
+            yield
+        except BaseException:  # a cancelled write may commit too
+            self._stale.add(name)
+            self._in_doubt(name)
+            raise
+
+    async def _reload(self, name: str) -> None:
+        self.awake.put(name, await self.catalogue.named(name, after_writes=True))
+        self._stale.discard(name)

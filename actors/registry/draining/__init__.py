@@ -1,0 +1,1 @@
+"""Takes raylite off the nodes that drain."""

@@ -1,0 +1,200 @@
+"""Takes raylite off the nodes that Ray or an operator drains (docs/operations/draining.md).
+
+A drain has no state of its own. Ray stores which nodes drain, and each check derives the remaining work from the
+catalogue and from the actors' locations. A new registry therefore continues a drain, and an actor that restarts
+on a drained node is moved again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import msgspec
+
+from raylite.actors.platform import log
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.draining.evacuation import Evacuation
+from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.repair.audit import FollowerAudit
+from raylite.actors.registry.supervision.followers import Surveyor
+from raylite.policies import limits
+from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
+from raylite.policies.placement.draining import DrainStatus, has_other_node
+from raylite.policies.status import Overview
+from raylite.policies.system import REGISTRY, ROUTING, Node, Settings, Site
+
+_NO_OTHER_NODE = "there is no other node that raylite may use"
+
+
+class Drains:
+    """Watches for draining nodes, and directs their `Evacuation` and the `Retirement` of their followers.
+
+    Args:
+        survey_soon: Has the surveyor check the nodes, so that it starts the followers that are now missing.
+    """
+
+    def __init__(
+        self,
+        primary: CataloguePrimary,
+        surveyor: Surveyor,
+        evacuation: Evacuation,
+        retirement: Retirement,
+        audit: FollowerAudit,
+        cluster: Cluster,
+        settings: Settings,
+        survey_soon: Callable[[], None],
+    ) -> None:
+        self._primary, self._surveyor, self._evacuation = primary, surveyor, evacuation
+        self._retirement, self._audit, self._cluster = retirement, audit, cluster
+        self._settings, self._survey_soon = settings, survey_soon
+        self._statuses: dict[str, DrainStatus] = {}
+        self._seen: Mapping[str, bool] = {}
+        self._verify_at = 0.0
+        self._checking, self._due = asyncio.Lock(), asyncio.Event()
+
+    async def run(self) -> None:
+        """Check for drains until cancelled."""
+        self._primary.hold(self._retirement.run(self._evacuation.is_quiet))
+        while True:
+            self._due.clear()
+            with contextlib.suppress(Error):  # the next check tries again
+                await self._check()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.DRAIN_CHECK_SECONDS):
+                    await self._due.wait()
+
+    async def request(self, node: str) -> DrainStatus:
+        """See `Registry.drain`."""
+        async with self._checking:  # two requests must not each count on the other's node
+            if node not in await self._cluster.draining():
+                if not self._has_other_node(await self._surveyor.live(), (node,)):
+                    raise NotAllowed(
+                        f"draining node {node[:8]}",
+                        f"Nothing was changed, because {_NO_OTHER_NODE}. Add a node first, or stop raylite "
+                        "with `raylite down`. See docs/operations/draining.md.",
+                    )
+                await self._cluster.request_drain(node, True)
+        if (status := await self.status(node)) is None:
+            raise DrainIncomplete(node[:8], "the drain was undone")
+        return status
+
+    async def undo(self, node: str) -> None:
+        """See `Registry.undrain`."""
+        async with self._checking:
+            if (await self._cluster.draining()).get(node):
+                raise NotAllowed(
+                    f"undoing the drain of node {node[:8]}",
+                    "Ray is draining that node and will stop it. Ray cannot withdraw a drain notice.",
+                )
+            await self._cluster.request_drain(node, False)
+        await self._check()
+
+    async def status(self, node: str) -> DrainStatus | None:
+        """See `Registry.drain_status`."""
+        await self._check()
+        if node in self._statuses:
+            return self._statuses[node]
+        is_in_use = any(one.id == node and not one.draining for one in await self._surveyor.live())
+        return None if is_in_use else DrainStatus(node)
+
+    def described(self, overview: Overview) -> Overview:
+        """Add the drains to an overview, and leave out the followers that were stopped on purpose."""
+        actors = tuple(one for one in overview.actors if one not in self._surveyor.retired)
+        return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._statuses.values()))
+
+    def _has_other_node(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
+        held = {site.node for site in self._surveyor.sites}
+        return not self._settings.virtual and has_other_node(nodes, held, leaving)
+
+    async def _check(self) -> None:
+        async with self._checking:
+            draining = await self._cluster.draining()
+            is_settled = all(one.done for one in self._statuses.values())
+            if draining == self._seen and is_settled and (not draining or boottime() < self._verify_at):
+                return
+            await self._advance(draining)
+            if draining != self._seen:
+                self._survey_soon()
+            self._seen, self._verify_at = draining, boottime() + limits.DRAINED_CHECK_SECONDS
+
+    async def _advance(self, draining: Mapping[str, bool]) -> None:
+        """Find out what is left on each node, and start the next steps."""
+        nodes, sites = await self._surveyor.live(), self._surveyor.sites
+        alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
+        actors = await self._actors_on(alive.intersection(draining), sites)
+        statuses: dict[str, DrainStatus] = {}
+        for node, by_ray in draining.items():
+            own = [site for site in sites if site.node == node]
+            there = tuple(actor for actor, where in actors.items() if where == node)
+            if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
+                status = await self._check_node(DrainStatus(node, by_ray, there), own, is_alive=node in alive)
+                statuses[node] = msgspec.structs.replace(status, problem=self._problem(status, can_leave))
+
+        unfinished = [one for one in statuses.values() if not one.done]
+        # A node that raylite cannot leave may end at any moment, so the uploads are repeated.
+        if any(one.node not in self._statuses or (one.by_ray and not can_leave) for one in unfinished):
+            self._evacuation.upload()
+        self._log_changes(statuses)
+        done = {node for node, status in statuses.items() if status.done}
+        self._surveyor.retired = {site.follower for site in sites if site.node in done}
+        self._statuses = {node: one for node, one in statuses.items() if node in alive or node not in done}
+
+        # A follower shows that a node works. Without one, Ray could start a moved actor where it was.
+        has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
+        followers = {site.follower for site in sites}
+        movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
+        self._evacuation.advance(movable, self._due.set)
+        members_on = {one.node for one in unfinished if one.databases and can_leave}
+        self._retirement.replace([site.follower for site in sites if site.node in members_on])
+        for node in sorted(done - alive):
+            await self._cluster.request_drain(node, False)
+
+    async def _check_node(self, found: DrainStatus, sites: Sequence[Site], *, is_alive: bool) -> DrainStatus:
+        """Count the databases that need a node's followers. Stop the followers if nothing else is left there."""
+        followers, running = [site.follower for site in sites], {*found.actors}
+        if found.by_ray and not self._seen.get(found.node):  # Ray forgets the notice when the node ends
+            await self._cluster.request_drain(found.node, True)
+        databases = await self._retirement.remaining(followers)
+        if databases and is_alive and not found.by_ray and not running.issuperset(followers):
+            await self._cluster.start_followers(sites)  # a new database chose them just before the drain
+        if databases or not self._surveyor.has_surveyed or not running.issubset(followers):
+            return msgspec.structs.replace(found, databases=databases)
+        await self._stop_followers(followers, found.actors)
+        return msgspec.structs.replace(found, actors=())
+
+    def _problem(self, status: DrainStatus, can_leave: bool) -> str:
+        if not self._surveyor.has_surveyed:
+            return "the registry is still looking for followers"
+        if not status.done and not can_leave:
+            return _NO_OTHER_NODE
+        problems = [self._evacuation.problems.get(actor, "") for actor in status.actors]
+        return next(filter(None, problems), self._retirement.problem if status.databases else "")
+
+    async def _actors_on(self, nodes: Collection[str], sites: Sequence[Site]) -> dict[str, str]:
+        """Return the node of each actor that runs on one of these nodes."""
+        if not nodes:
+            return {}
+        names = [ROUTING, REGISTRY, *(site.follower for site in sites if site.node in nodes)]
+        for listing in (self._cluster.hosts, self._cluster.copies, self._cluster.gateways):
+            names += await listing()
+        found = {name: (await self._cluster.whereabouts(name)).node for name in names}
+        return {name: node for name, node in found.items() if node in nodes}
+
+    async def _stop_followers(self, followers: Collection[str], running: Collection[str]) -> None:
+        """Stop followers that are members of no database. Their journals stay on the node's disk."""
+        if running:
+            await self._cluster.note_registry_members(self._primary.members)
+        self._surveyor.retired.update(followers)
+        self._audit.forget(followers)
+        for follower in running:
+            await self._cluster.kill(follower)
+
+    def _log_changes(self, statuses: Mapping[str, DrainStatus]) -> None:
+        for node, status in statuses.items():
+            before = self._statuses.get(node)
+            if before is None or before.done != status.done:
+                log.note(log.Event("state", f"node {node[:8]} is {status.summary}"))

@@ -1,0 +1,219 @@
+"""Moves every actor other than the followers off the draining nodes (docs/operations/draining.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import Final, TypeVar
+
+from raylite.actors.follower.follower import Follower
+from raylite.actors.host.host import Host
+from raylite.actors.platform import log, machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.host_supervisor import HostSupervisor
+from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
+from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.supervision.followers import Surveyor
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service.service import Hold, actor_in_words
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.status import BLOCKED
+from raylite.policies.system import REGISTRY, ROUTING, Settings, Site, database_of, primary_name
+
+T = TypeVar("T")
+
+_SETTLING_SECONDS: Final = 0.1
+"""Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
+_GUESTS_AT_ONCE: Final = 16
+_PROCESSES_AT_ONCE: Final = 2 * limits.WOKEN_AT_ONCE
+"""Dedicated actors that move at a time. Starting processes delay each other."""
+
+
+class Evacuation:
+    """Runs one task for each actor that must move. A task that fails is started again by the next `advance`.
+
+    The routing actor moves first, because it then replaces the registry. The registry is next: without it, nothing
+    could fail over when the node ends. Primaries and hosts follow, then replicas, and gateways last.
+
+    Attributes:
+        problems: Why the last attempt failed, by actor.
+        is_quiet: Set while no move runs that the databases' availability depends on.
+    """
+
+    def __init__(
+        self,
+        databases: Databases,
+        moves: Moves,
+        hosts: Hosts,
+        surveyor: Surveyor,
+        publication: Publication,
+        cluster: Cluster,
+        settings: Settings,
+        hold: Hold,
+    ) -> None:
+        self._databases, self._moves, self._hosts, self._surveyor = databases, moves, hosts, surveyor
+        self._publication, self._cluster, self._settings, self._hold = publication, cluster, settings, hold
+        self._moving: set[str] = set()
+        self._is_uploading = False
+        self._guests = asyncio.Semaphore(_GUESTS_AT_ONCE)
+        self._processes = asyncio.Semaphore(_PROCESSES_AT_ONCE)
+        self.problems: dict[str, str] = {}
+        self.is_quiet = asyncio.Event()
+        self.is_quiet.set()
+
+    def upload(self) -> None:
+        """Have every awake database upload its log, in the background. Any of them may have followers on the node."""
+        if self._settings.cold and not self._is_uploading:
+            self._is_uploading = True
+            self._hold(self._upload())
+
+    async def _upload(self) -> None:
+        seconds = limits.COLD_FLUSH_SECONDS
+        primaries = (REGISTRY, *map(primary_name, self._databases.awake.dedicated))
+        await asyncio.gather(
+            *(self._cluster.actor(Primary, one, seconds=seconds).flush() for one in primaries),
+            *(self._cluster.actor(Host, one, seconds=seconds).flush() for one in self._hosts.names),
+            return_exceptions=True,
+        )
+        self._is_uploading = False
+
+    def advance(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
+        """Start the moves that are next. `actors` maps those that must move to their nodes."""
+        self.problems = {actor: why for actor, why in self.problems.items() if actor in actors}
+        # A move that has failed does not hold up the later ones.
+        stage = min((_stage(actor) for actor in actors if actor not in self.problems), default=0)
+        for actor, node in actors.items():
+            if actor not in self._moving and (_stage(actor) <= stage or actor in self.problems):
+                self._moving.add(actor)
+                self._hold(self._attempt(actor, node, moved))
+        self._note_quiet()
+
+    def _note_quiet(self) -> None:
+        if any(_stage(actor) <= _stage(HOST_PREFIX) for actor in self._moving - self.problems.keys()):
+            self.is_quiet.clear()
+        else:
+            self.is_quiet.set()
+
+    async def _attempt(self, actor: str, node: str, moved: Callable[[], None]) -> None:
+        try:
+            await self._move(actor, node)
+        except Error as error:
+            self.problems[actor] = f"could not move {actor_in_words(actor)}: {error.summary}"
+            await asyncio.sleep(limits.DRAIN_CHECK_SECONDS)
+        else:
+            self.problems.pop(actor, None)
+            await asyncio.sleep(_SETTLING_SECONDS)
+        self._moving.discard(actor)
+        moved()
+
+    async def _move(self, actor: str, node: str) -> None:
+        if actor.startswith(HOST_PREFIX):
+            await self._move_host(self._hosts[actor])
+        elif (await self._cluster.whereabouts(actor)).node != node:
+            return
+        elif actor == ROUTING:
+            await self._cluster.replace_routing()
+            await self._publication.publish()
+        elif actor == REGISTRY:
+            await self._move_registry(node)
+        elif is_copy(actor):
+            async with self._processes:
+                await self._move_dedicated(actor, node)
+        else:
+            region = next((one.region for one in await self._surveyor.live() if one.id == node), "")
+            await self._cluster.move_gateway(actor, (await self._target(region)).node)
+
+    async def _move_registry(self, node: str) -> None:
+        """End this process. A change that is cut short is safe, but its caller would not learn the outcome."""
+        until = boottime() + DRAIN_SECONDS
+        while self._databases.is_changing and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+            await asyncio.sleep(DRAIN_SECONDS / 100)
+        log.note(log.Event("state", f"moving the registry off node {node[:8]}"))
+        await self._cluster.actor(Routing, ROUTING).replace_registry(node)
+
+    async def _move_dedicated(self, actor: str, node: str) -> None:
+        entry, destination = self._databases.active(database_of(actor)), ""
+        if entry is not None and actor == primary_name(entry.name) and node in self._surveyor.draining:
+            destination = (await self._target(entry.region)).node
+            await self._prepare(entry, destination)
+        if node in self._surveyor.draining:  # the drain may have been undone meanwhile
+            await self._moves.relocate(actor, node, destination)
+
+    async def _move_host(self, host: HostSupervisor) -> None:
+        """Move the guests, the busiest first, and then stop the host."""
+        if not host.is_draining:
+            await host.locate()
+            return
+        rates = dict(host.busy)
+        guests = sorted(self._databases.awake.guests(host.name), key=lambda one: -rates.get(one, 0.0))
+        await each(self._guests, partial(self._move_guest, host), guests)
+        await self._hosts.remove(host.name)
+
+    async def _move_guest(self, source: HostSupervisor, actor: str) -> None:
+        entry, node = self._databases.active(database_of(actor)), ""
+        if entry is None or not source.is_draining:
+            return
+        if actor == primary_name(entry.name):
+            node = await self._moves.next_node(actor, source)
+            await self._prepare(entry, node)
+        if source.is_draining:
+            await self._moves.evacuate(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
+
+    async def _prepare(self, entry: DatabaseEntry, node: str) -> None:
+        """Download a database to a node while the old primary serves. Raise if the primary should stay for now."""
+        actor, state = primary_name(entry.name), ""
+        primary = self._cluster.actor(Primary, actor, host=entry.host)
+        with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
+            state = (await primary.status()).state
+            if state != BLOCKED:
+                await primary.flush()
+        if state == BLOCKED:  # a primary elsewhere would open without the missing write
+            raise Unreachable(
+                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
+            )
+        sites = await self._surveyor.available(cached=True)
+        if name := next((site.follower for site in sites if site.node == node), ""):
+            follower = self._cluster.actor(Follower, name, seconds=limits.DRAIN_PREFETCH_SECONDS)
+            await follower.prefetch(entry.database_id)
+
+    async def _target(self, region: str) -> Site:
+        """Choose a follower on a node that stays, as near to the region as possible."""
+        sites = [*await self._surveyor.available()]
+        if not sites:
+            raise Unreachable("the other nodes", "none of them runs a follower yet")
+        regions = [site.region for site in sites]
+        near = region if region in regions else self._settings.regions.nearest(region, regions)
+        sites = [site for site in sites if site.region == near] or sites
+        best = min(site.suitability for site in sites)
+        sites = [site for site in sites if site.suitability is best]
+        return sites[int(machine.here.random() * len(sites))]
+
+
+def _stage(actor: str) -> int:
+    stages = (ROUTING,), (REGISTRY,), ("primary:", HOST_PREFIX), ("replica:",)
+    return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))
+
+
+async def each(room: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
+    """Do the work for all items, as many at a time as `room` admits. Then raise the first `Error`, if any."""
+    errors: list[Error] = []
+
+    async def attempt(item: T) -> None:
+        async with room:
+            try:
+                await work(item)
+            except Error as error:
+                errors.append(error)
+
+    await asyncio.gather(*map(attempt, items))
+    if errors:
+        raise errors[0]

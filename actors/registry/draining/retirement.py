@@ -1,0 +1,150 @@
+"""Replaces the followers of draining nodes in every database (docs/operations/draining.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.draining.evacuation import each
+from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernation
+from raylite.actors.registry.lifecycle.waking import Waking
+from raylite.actors.registry.supervision.followers import Surveyor
+from raylite.actors.service.service import Service
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
+from raylite.policies.quorum import Members
+from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
+
+_DATABASES_AT_ONCE: Final = 64
+_PAGE_DATABASES: Final = 8 * _DATABASES_AT_ONCE
+_REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
+"""Time that one replacement holds its turn. The primary continues a slower one, and the next pass asks again."""
+_YIELD_SECONDS: Final = 10.0
+"""Time that a pass waits for primaries to move. The download of a large database must not hold up the others."""
+_HIBERNATION_ATTEMPTS: Final = 10
+
+
+class Retirement:
+    """Replaces followers with the primaries' own membership changes. The catalogue shows which databases are left.
+
+    Attributes:
+        problem: Why the last pass did not finish, or "".
+    """
+
+    def __init__(
+        self,
+        primary: CataloguePrimary,
+        databases: Databases,
+        surveyor: Surveyor,
+        waking: Waking,
+        hibernation: Hibernation,
+        cluster: Cluster,
+    ) -> None:
+        self._primary, self._databases, self._surveyor = primary, databases, surveyor
+        self._waking, self._hibernation, self._cluster = waking, hibernation, cluster
+        self._room = asyncio.Semaphore(_DATABASES_AT_ONCE)
+        self._awaited: set[str] = set()
+        self._followers: Collection[str] = ()
+        self._due = asyncio.Event()
+        self.problem = ""
+
+    async def remaining(self, followers: Collection[str]) -> int:
+        """Return the number of databases, with the catalogue's, in which one of the followers is a member."""
+        in_catalogue = bool(_among(self._primary.members, followers))
+        return in_catalogue + await self._databases.catalogue.count_with_members(followers)
+
+    def replace(self, followers: Collection[str]) -> None:
+        """Set the followers to replace. A pass that is running continues with the new set."""
+        self._followers = followers
+        if followers:
+            self._due.set()
+        else:
+            self.problem = ""
+
+    async def run(self, is_quiet: asyncio.Event) -> None:
+        """Make a pass after each call of `replace`, until cancelled. A pass first waits a while for `is_quiet`."""
+        while True:
+            await self._due.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_YIELD_SECONDS):
+                    await is_quiet.wait()
+            self._due.clear()
+            try:
+                await self._await_spares()
+                await self._replace_everywhere()
+            except Error as error:
+                self.problem = error.summary
+            else:
+                self.problem = ""
+
+    async def _await_spares(self) -> None:
+        """Raise unless there are enough other followers. Otherwise a pass would wake every database in vain."""
+        names = [site.follower for site in await self._surveyor.available()]
+        if len(names) < limits.FOLLOWERS:
+            raise Unreachable(
+                "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
+            )
+        starting = (self._cluster.actor(Service, one).endpoint() for one in names if one not in self._awaited)
+        await asyncio.gather(*starting, return_exceptions=True)
+        self._awaited = {*names}
+
+    async def _replace_everywhere(self) -> None:
+        """Take the catalogue and the awake databases first, because only they have writes that are not uploaded."""
+        failure: Error | None = None
+        awake = [
+            one for one in self._databases.awake.by_name.values() if _among(one.members, self._followers)
+        ]
+        batch: Sequence[DatabaseEntry | None] = [None, *awake]
+        after, tried = "", {one.name for one in awake}
+        while batch:
+            try:
+                await each(self._room, self._replace_in, batch)
+            except Error as error:
+                failure, self.problem = failure or error, error.summary
+            batch = []
+            while not batch and (
+                page := await self._databases.catalogue.with_members(self._followers, after, _PAGE_DATABASES)
+            ):
+                after, batch = page[-1].name, [one for one in page if one.name not in tried]
+        if failure is not None:
+            raise failure
+
+    async def _replace_in(self, entry: DatabaseEntry | None) -> None:
+        """Replace the followers in one database, or in the catalogue's for None."""
+        try:
+            if entry is None:
+                await self._change_members(REGISTRY, "", self._primary.members)
+            elif _among(entry.members, self._followers):
+                await self._wake_and_replace(entry)
+        except DatabaseNotFound:
+            return
+        except Error as error:
+            name = entry.name if entry else REGISTRY_DATABASE
+            raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
+
+    async def _wake_and_replace(self, seen: DatabaseEntry) -> None:
+        was_awake = self._databases.active(seen.name) is not None
+        entry = await self._waking.wake(seen.name, briefly=True)
+        await self._change_members(primary_name(entry.name), entry.host, entry.members)
+        for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
+            now = self._databases.awake.by_id(entry.database_id)
+            with contextlib.suppress(Error):
+                if now is None or await self._hibernation.hibernate(now, EVICTION_IDLE_SECONDS, trims=True):
+                    return
+            await asyncio.sleep(EVICTION_IDLE_SECONDS)
+
+    async def _change_members(self, actor: str, host: str, members: Members | None) -> None:
+        primary = self._cluster.actor(Primary, actor, host=host, seconds=_REPLACE_SECONDS)
+        for follower in _among(members, self._followers):
+            await primary.replace_follower(follower)
+
+
+def _among(members: Members | None, followers: Collection[str]) -> list[str]:
+    return [one.follower for one in members.everyone if one.follower in followers] if members else []

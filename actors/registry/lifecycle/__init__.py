@@ -1,0 +1,1 @@
+"""Hibernates, wakes and deletes databases."""

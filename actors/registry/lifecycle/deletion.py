@@ -1,0 +1,70 @@
+"""Deletes databases, after their last writes have reached cold storage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.lifecycle.hibernation import settle
+from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import DatabaseNotFound, Error
+
+
+class Deletion:
+    """Turns databases into tombstones. `Removal` and `ColdRemoval` then remove their data."""
+
+    def __init__(
+        self,
+        databases: Databases,
+        reconciler: Reconciler,
+        cluster: Cluster,
+        clock_us: Callable[[], int],
+        *,
+        cold: bool,
+    ) -> None:
+        self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
+        self._clock_us, self._cold = clock_us, cold
+
+    async def delete(self, name: str, database_id: str) -> None:
+        """See `Registry.delete`."""
+        while True:
+            seen = await self._databases.get(name, database_id)
+            database_id, run = seen.database_id, self._reconciler.primary_run(name)
+            until = await self._last_upload(seen) if self._cold and not seen.asleep else math.inf
+            async with self._databases.unchanged(seen) as entry:
+                has_moved = until < math.inf and self._reconciler.primary_run(name) is not run
+                if (seen.asleep and not entry.asleep) or has_moved or boottime() >= until:
+                    continue  # a primary may have acknowledged writes that are not in cold storage
+                try:
+                    await self._databases.delete(entry, self._clock_us())
+                except BaseException:  # the database may still exist, and its primary has stopped serving
+                    self._reconciler.restart(name)
+                    raise
+                await self._reconciler.reconcile(name)
+                return
+
+    async def _last_upload(self, entry: DatabaseEntry) -> float:
+        """Stop the primary's writes and wait for their upload. Return until when it accepts none, or infinity."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
+                while True:
+                    until = boottime() + limits.SETTLED_SECONDS / 2
+                    try:
+                        now = self._databases.awake.by_id(entry.database_id)
+                        if now is None:  # it has hibernated or been deleted, so the caller looks again
+                            return -math.inf
+                        if await settle(self._cluster, now, 0.0, trims=False):
+                            return until
+                    except DatabaseNotFound:  # another database has the name by now
+                        break
+                    except Error:
+                        pass
+                    await asyncio.sleep(limits.RETRY_SECONDS)
+        return math.inf

@@ -1,0 +1,172 @@
+"""Hibernates idle databases, when their time has come or when a host needs room."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.reconciler import Reconciler, has_listed_replicas
+from raylite.actors.service.service import Hold, Service
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.errors import Error
+from raylite.policies.hosting import HostReport
+from raylite.policies.placement.hosts import excess_guests
+from raylite.policies.quorum import Members
+from raylite.policies.system import database_of, primary_name
+
+EVICTION_IDLE_SECONDS: Final = 0.25
+"""Idle time below which a guest is not evicted. The client that woke it may still be connecting."""
+_CLOSING_PER_HOST: Final = 64
+"""Guests of one host that are being closed, or wait for that."""
+_CLOSING_AT_ONCE: Final = 8
+"""Guests of one host that upload and close at a time."""
+_RETRY_SECONDS: Final = 2.0
+"""Time before a guest that could not be closed is tried again. Other guests get their turn meanwhile."""
+_REPLICATED_RETRY_SECONDS: Final = 30.0
+"""The longest such time for a database with replicas. Its primary can be idle for days while a replica is in use."""
+
+
+class Hibernation:
+    """Stops the actors and guests of idle databases.
+
+    Attributes:
+        seconds: The idle time after which a database hibernates, or 0 if it only does when a host needs room.
+    """
+
+    def __init__(
+        self,
+        databases: Databases,
+        reconciler: Reconciler,
+        cluster: Cluster,
+        seconds: float,
+        hold: Hold,
+        hibernated: Callable[[Members], None],
+    ) -> None:
+        self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
+        self.seconds, self._hold, self._hibernated = seconds, hold, hibernated
+        self._closing: dict[str, set[str]] = {}
+        self._room: dict[str, asyncio.Semaphore] = {}
+        self._retry_at: dict[str, dict[str, float]] = {}
+
+    async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
+        """Hibernate a database that has been idle for `seconds`, and return whether it was."""
+        # With a short idle time, no primary would run long enough to trim its followers' logs.
+        return await self.hibernate(entry, self.seconds, trims=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
+
+    async def hibernate(
+        self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool, is_evicted: bool = False
+    ) -> bool:
+        """Hibernate a database if all its copies have been idle this long. See `Primary.settle`.
+
+        Raises:
+            Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
+                hibernates nevertheless, because it wakes in a host.
+        """
+        if not self._reconciler.is_adopted(entry):
+            return False
+        run = self._reconciler.primary_run(entry.name)
+        replicas = (self._idle_seconds(one.actor, one.host) for one in entry.route.replicas)
+        primary = (
+            () if entry.host else (self._idle_seconds(primary_name(entry.name), ""),)
+        )  # `settle` checks too
+        if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
+            return False
+        if not is_evicted:
+            await self._cluster.nodes()  # only the head can answer this
+        members = await settle(self._cluster, entry, idle_seconds, trims=trims)
+        if members is None:
+            return False
+        until = boottime() + limits.SETTLED_SECONDS / 2  # later, the primary restarts and accepts writes
+        async with self._databases.unchanged(entry) as now:
+            is_same_primary = self._reconciler.primary_run(entry.name) is run
+            if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
+                return False
+            try:
+                await self._databases.commit(now.in_state(DatabaseState.HIBERNATED), members)
+            except BaseException:
+                self._reconciler.restart(entry.name)
+                raise
+            self._hibernated(members)
+            await self._reconciler.reconcile(entry.name)
+        return True
+
+    def kept(self, host: str) -> tuple[str, ...]:
+        """Return the guests of a host that recently could not be closed."""
+        now = boottime()
+        self._retry_at[host] = {actor: at for actor, at in self._retry_at.get(host, {}).items() if at > now}
+        return tuple(self._retry_at[host])
+
+    def reported(self, host: str, report: HostReport) -> None:
+        """Close the guests of a host whose time has come, and the longest idle ones if the host is nearly full."""
+        awake, closing, kept = (
+            self._databases.awake,
+            self._closing.setdefault(host, set()),
+            {*self.kept(host)},
+        )
+        leaving = sum(awake.host_of(actor) == host for actor in closing)
+        excess = excess_guests(awake.load(host) - leaving, report.capacity)
+        for actor, idle_seconds in report.idle:
+            entry = self._databases.active(database_of(actor))
+            if entry is None or entry.hosts.get(actor) != host or actor in closing or actor in kept:
+                continue
+            is_primary = actor == primary_name(entry.name)
+            # A replica waits longer, because it usually closes with its database.
+            due_seconds = max(self.seconds, limits.WOKEN_SECONDS) * (1 if is_primary else 2)
+            is_due = bool(self.seconds) and idle_seconds >= due_seconds
+            is_due = is_due and (is_primary or not has_listed_replicas(entry))
+            is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
+            if (is_due or is_evicted) and len(closing) < _CLOSING_PER_HOST:
+                excess -= 1
+                closing.add(actor)
+                self._hold(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
+
+    async def _close(
+        self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
+    ) -> None:
+        is_closed = False
+        async with self._room.setdefault(host, asyncio.Semaphore(_CLOSING_AT_ONCE)):
+            with contextlib.suppress(Error):
+                if actor != primary_name(entry.name) and not has_listed_replicas(entry):
+                    is_closed = await self._close_replica(entry, actor)
+                elif is_evicted:
+                    is_closed = await self.hibernate(
+                        entry, EVICTION_IDLE_SECONDS, trims=True, is_evicted=True
+                    )
+                else:
+                    is_closed = await self.hibernate_if_due(entry)
+        self._closing[host].discard(actor)
+        if not is_closed:
+            seconds = min(idle_seconds / 2, _REPLICATED_RETRY_SECONDS) if entry.route.replicas else 0.0
+            self._retry_at[host][actor] = boottime() + max(seconds, _RETRY_SECONDS)
+
+    async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
+        async with self._databases.unchanged(entry) as now:
+            if actor in now.hosts:
+                others = {name: host for name, host in now.hosts.items() if name != actor}
+                await self._databases.commit(now.in_hosts(others))
+                await self._reconciler.reconcile(entry.name)
+        return True
+
+    async def _idle_seconds(self, actor: str, host: str) -> float:
+        try:
+            copy = self._cluster.actor(Service, actor, host=host, seconds=limits.REGISTRY_SECONDS)
+            return (await copy.status()).idle_seconds
+        except Error:  # a copy that does not respond serves no client
+            return math.inf
+
+
+async def settle(
+    cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, trims: bool
+) -> Members | None:
+    """Call `Primary.settle` on a database's primary."""
+    seconds = limits.SETTLE_SECONDS + limits.CALL_SECONDS
+    primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
+    return await primary.settle(entry.database_id, idle_seconds, trims)

@@ -1,0 +1,211 @@
+"""Removes the data of deleted databases from nodes and from cold storage (docs/internals/architecture.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+
+from raylite.actors.cold import marker
+from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.fork import fork
+from raylite.actors.cold.retention import remove, settled, strays
+from raylite.actors.cold.store import Store
+from raylite.actors.core import messages as m
+from raylite.actors.platform.machine import boottime
+from raylite.actors.registry.catalogue.catalogue import Catalogue, Deleted, Former
+from raylite.policies.catalogue import Fork
+from raylite.policies.errors import Error, NotAllowed, Unavailable
+from raylite.policies.limits import (
+    COLD_CLOCK_SECONDS,
+    COLD_GRACE_SECONDS,
+    COLD_LONGEST_RETRY_SECONDS,
+    COLD_SWEEP_SECONDS,
+    DELETED_SECONDS,
+    FOLLOWER_GONE_SECONDS,
+)
+from raylite.policies.system import Settings
+
+Ask = Callable[[str, m.Drop], Awaitable[object]]
+
+
+class Removal:
+    """Asks the followers to drop deleted databases, until none of them can hold any data.
+
+    A follower drops its log and removes the database's copies on its node. Every follower is asked immediately, and
+    again after `DELETED_SECONDS`, when no pending start of a process can create files any more. An absent follower is
+    asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
+    the registry on its return.
+
+    With `cold`, a tombstone stays until `ColdRemoval` has removed the database's objects too.
+
+    Attributes:
+        due: Whether a tombstone may need another round.
+    """
+
+    def __init__(self, catalogue: Catalogue, ask: Ask, *, cold: bool) -> None:
+        self.due = True
+        self._catalogue, self._ask, self._cold = catalogue, ask, cold
+        self._dropped: dict[tuple[str, bool], set[str]] = {}
+
+    async def run(self, present: Collection[str], now_us: int) -> None:
+        """Run one round over the `present` followers if one is due. Raises the catalogue's errors."""
+        if not self.due:
+            return
+        deleted = await self._catalogue.untold()
+        self.due, responsive = bool(deleted), set(present)
+        for one in deleted:
+            seconds = (now_us - one.deleted_us) / 1e6
+            if await self._drop(one, present, responsive, seconds) and seconds >= DELETED_SECONDS:
+                await self._catalogue.note_told(one.database_id)
+                if not self._cold:
+                    await self._catalogue.forget(one.database_id)
+                for final in (False, True):
+                    self._dropped.pop((one.database_id, final), None)
+
+    async def _drop(
+        self, deleted: Deleted, present: Collection[str], responsive: set[str], seconds: float
+    ) -> bool:
+        """Return whether all present followers and all former members have dropped the database.
+
+        A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
+        since the deletion.
+        """
+        done = self._dropped.setdefault((deleted.database_id, seconds >= DELETED_SECONDS), set())
+        asked = sorted(responsive - done)
+        request = m.Drop(deleted.database_id)
+        answers = await asyncio.gather(*(self._ask(one, request) for one in asked), return_exceptions=True)
+        responsive -= {
+            one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)
+        }
+        done |= {one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, m.Dropped)}
+        members = deleted.members.everyone if deleted.members and seconds < FOLLOWER_GONE_SECONDS else ()
+        return done >= {one.follower for one in members}.union(present)
+
+
+Clock = Callable[[], int]
+
+
+class ColdRemoval:
+    """Removes the objects of deleted databases and abandoned forks from cold storage.
+
+    A deleted database's objects stay for the retention period. A fork is written to cold storage before the catalogue,
+    so a client that dies in between leaves a pin without a name. Such a fork gets a tombstone and the same retention,
+    which leaves time to notice that a rebuilt catalogue lacks a database.
+
+    Args:
+        catalogue: Holds the tombstones.
+        removal: Is made due when an abandoned fork gets a tombstone.
+        settings: The system's settings.
+        clock_us: Returns the Unix time in microseconds.
+        open_at: Opens the store at a location.
+        is_foreign: Returns whether cold storage holds another history of the catalogue, so that this system may be a
+            clone.
+
+    Attributes:
+        problem: Why the last round could not remove something, or "".
+    """
+
+    def __init__(
+        self,
+        catalogue: Catalogue,
+        removal: Removal,
+        settings: Settings,
+        clock_us: Clock,
+        open_at: Callable[[str], Store] = open_store,
+        is_foreign: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        self.problem, self._is_unavailable = "", False
+        self._open_at, self._is_foreign = open_at, is_foreign
+        self._catalogue, self._removal, self._settings = catalogue, removal, settings
+        self._clock_us = clock_us
+
+    async def run(self) -> None:
+        """Run a round each day until cancelled, and sooner after a failure. Do nothing without cold storage."""
+        while self._settings.cold:
+            await self.look()
+            pause = COLD_SWEEP_SECONDS if self.problem else COLD_GRACE_SECONDS
+            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_unavailable else pause)
+
+    async def look(self) -> None:
+        """Run one round, and record its failures in `problem`."""
+        problems: list[str] = []
+        self._is_unavailable = False
+        try:
+            store = await asyncio.to_thread(self._open)
+            now = await asyncio.to_thread(store.now)
+            skew = now - self._clock_us() / 1e6
+            if abs(skew) > COLD_CLOCK_SECONDS:
+                problems.append(
+                    f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
+                    "Deleted databases stay in cold storage until the wrong clock is corrected"
+                )
+            else:
+                settled_at = await asyncio.to_thread(settled, store, now)
+                if settled_at is not None and self._is_foreign is not None and await self._is_foreign():
+                    problems.append(
+                        "deleted databases are not removed from cold storage, because cold storage holds a "
+                        "conflicting history of the catalogue. See docs/operations/recovery.md"
+                    )
+                elif settled_at is not None:
+                    await self._note_strays(store, settled_at)
+                    until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
+                    due = await self._catalogue.deleted(until_us)
+                    problems += [await self._remove(store, one, settled_at) for one in due]
+        except Error as error:
+            self._is_unavailable = isinstance(error, Unavailable)
+            problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
+        self.problem = "; ".join(one for one in problems if one)
+
+    async def fork(self, former: Former, fork_id: str) -> Fork:
+        """Fork the last state of a deleted database into the archive of `fork_id`. The store's errors propagate.
+
+        Raises:
+            NotAllowed: Cold storage has no data of the database.
+            Corrupt: The database's archive has a gap.
+        """
+        if not self._settings.cold:
+            raise NotAllowed(
+                "undeleting a database without cold storage",
+                "Cold storage is turned off for this system, so raylite kept no copy of the data.",
+            )
+
+        def make() -> Fork:
+            archive = Archive(self._open(), former.deleted.database_id)
+            seconds = (self._clock_us() - former.deleted.deleted_us) / 1e6
+            held = archive.held() if seconds < self._settings.retention_seconds else None
+            if held is None:
+                raise NotAllowed(
+                    f"undeleting database {former.name!r}, which has no data in cold storage,",
+                    "The retention period has passed, or the database was never uploaded. "
+                    "`raylite create` makes an empty database with the same name.",
+                )
+            held.check_whole()
+            goal = held.newest.bookmark
+            return Fork(former.name, str(goal), fork(archive, fork_id, goal, boottime).state.time_us)
+
+        return await asyncio.to_thread(make)
+
+    async def _remove(self, store: Store, database_id: str, now: float) -> str:
+        """Remove a database's expired objects. Return the reason for a failure or "", so that the round continues."""
+        try:
+            segments = await asyncio.to_thread(Archive(store, database_id).segments)
+            deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS
+            if any(one.modified > deleted_by for _, one in segments):
+                return ""  # a clone's original still uploads to it, or the store was copied since
+            if await asyncio.to_thread(remove, store, database_id, now):
+                await self._catalogue.forget(database_id)
+        except Error as error:
+            return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
+        return ""
+
+    async def _note_strays(self, store: Store, now: float) -> None:
+        known = [*await self._catalogue.ids(), *await self._catalogue.deleted()]
+        for one in sorted(await asyncio.to_thread(strays, store, frozenset(known), now)):
+            await self._catalogue.note_stray(one, self._clock_us())
+            self._removal.due = True
+
+    def _open(self) -> Store:
+        store = self._open_at(self._settings.cold)
+        marker.upgrade(store, self._settings.system_id)
+        return store

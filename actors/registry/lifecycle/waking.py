@@ -1,0 +1,81 @@
+"""Wakes databases on request."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.reconciler import Reconciler, has_listed_replicas
+from raylite.actors.service.service import Hold
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error, Overloaded, Unreachable
+
+_WAIT_SECONDS: Final = 0.8 * limits.CALL_SECONDS
+"""Time that one call waits for a wake. The caller gets the reason before its call times out, and can call again."""
+_CHECK_SECONDS: Final = 0.05
+"""Interval at which a caller checks whether a dedicated primary has had its turn to start."""
+_WAKES_AT_ONCE: Final = 64
+"""Wakes that use the catalogue and the hosts at a time. One group commit holds that many writes."""
+_WAITING_WAKES: Final = 10_000
+
+Outcome = asyncio.Future[DatabaseEntry | Error]
+
+
+class Waking:
+    """Wakes databases. A wake goes on if its caller gives up, and concurrent callers share it."""
+
+    def __init__(self, databases: Databases, reconciler: Reconciler, hold: Hold) -> None:
+        self._databases, self._reconciler, self._hold = databases, reconciler, hold
+        self._outcomes: dict[str, Outcome] = {}
+        self._room = asyncio.Semaphore(_WAKES_AT_ONCE)
+
+    async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
+        """See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
+        if name not in self._outcomes:
+            entry, run = self._databases.active(name), self._reconciler.primary_run(name)
+            if entry and run and run.is_started:
+                return entry
+            if len(self._outcomes) >= _WAITING_WAKES:
+                raise Overloaded(f"{_WAITING_WAKES:,} databases are waiting to wake.", _WAITING_WAKES)
+            self._outcomes[name] = asyncio.get_running_loop().create_future()
+            self._hold(self._wake(name, briefly=briefly))
+        awaited = "a host"
+        try:
+            async with asyncio.timeout(_WAIT_SECONDS):
+                outcome = await asyncio.shield(self._outcomes[name])
+                if isinstance(outcome, Error):
+                    raise outcome
+                awaited = "other databases"
+                while (run := self._reconciler.primary_run(name)) and not run.is_started:  # noqa: ASYNC110
+                    await asyncio.sleep(_CHECK_SECONDS)
+        except TimeoutError:
+            raise Unreachable(
+                f"database {name!r}", f"the database is waking, and may be waiting for {awaited} to start"
+            ) from None
+        return outcome
+
+    async def _wake(self, name: str, *, briefly: bool) -> None:
+        outcome: DatabaseEntry | Error = Unreachable(
+            "the registry", "it stopped before the database was awake"
+        )
+        try:
+            outcome = await self._start_primary(name, briefly=briefly)
+        except Error as error:
+            outcome = error
+        finally:
+            self._outcomes.pop(name).set_result(outcome)
+
+    async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
+        async with self._databases.locked(name):
+            if (entry := self._databases.active(name)) is None:
+                async with self._room:
+                    entry = await self._databases.get(name)
+                async with self._reconciler.activation(entry, briefly=briefly) as active, self._room:
+                    entry = await self._databases.commit(active)
+                if not entry.host or has_listed_replicas(entry):
+                    self._reconciler.schedule(name)  # for the replicas
+            # If the database was active already, the caller should learn why the primary does not start.
+            await self._reconciler.reconcile(name, replicas=False)
+            return entry

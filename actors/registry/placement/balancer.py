@@ -1,0 +1,168 @@
+"""Decides in the background which database moves next."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raylite.actors.platform import log
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.host_supervisor import HostSupervisor
+from raylite.actors.registry.placement.moves import Moves
+from raylite.actors.registry.supervision.followers import Surveyor
+from raylite.actors.service.service import Hold, Service
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import Config
+from raylite.policies.errors import Error
+from raylite.policies.hosting import HostReport, PlacementMode
+from raylite.policies.placement import promotion
+from raylite.policies.placement.hosts import dedicated_slots, effective_mode
+
+_RETRY_SECONDS: Final = 15.0
+"""Time before a failed move is tried again. Each attempt pauses the database's queries."""
+_SAMPLE_SECONDS: Final = 10.0
+"""Period over which the load of the dedicated databases is measured, while a hosted one waits for a slot."""
+_SAMPLED_AT_ONCE: Final = 16
+
+
+class Balancer:
+    """Moves one database at a time: first those that are not where they are pinned, then the busiest."""
+
+    def __init__(
+        self,
+        databases: Databases,
+        moves: Moves,
+        cluster: Cluster,
+        surveyor: Surveyor,
+        config: Config,
+        hold: Hold,
+    ) -> None:
+        self._databases, self._moves, self._cluster, self._surveyor = databases, moves, cluster, surveyor
+        self._config, self._hold = config, hold
+        self._busy = promotion.BusyDatabases()
+        self._to_check: dict[str, None] = {}
+        self._retry_at: dict[str, float] = {}
+        self._stays_until: dict[str, float] = {}
+        self._due = asyncio.Event()
+
+    def check(self, name: str) -> None:
+        """Move a database soon if it is not where its placement says."""
+        self._to_check[name] = None
+        self._due.set()
+
+    def reported(self, host: HostSupervisor, report: HostReport) -> None:
+        """Take a host's report."""
+        self._busy.observe(report.busy, boottime())
+        if self._busy.candidates(boottime()):
+            self._due.set()
+        if report.stuck and not host.is_stuck:
+            host.is_stuck = True
+            self._hold(self._retire(host, report.stuck))
+
+    async def run(self) -> None:
+        """Move databases until cancelled."""
+        self._to_check |= dict.fromkeys(
+            self._databases.awake.by_name
+        )  # the system's placement may have changed
+        while True:
+            self._due.clear()
+            now = boottime()
+            self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
+            self._stays_until = {name: at for name, at in self._stays_until.items() if at > now}
+            for name in [*self._to_check]:
+                if name not in self._retry_at:
+                    await self._enforce(name)
+            with contextlib.suppress(Error):
+                await self._promote_busiest()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_RETRY_SECONDS if self._to_check else None):
+                    await self._due.wait()
+
+    async def _retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+        log.note(log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped"))
+        with contextlib.suppress(Error):  # the next report starts another attempt
+            await self._moves.retire(host, stuck)
+        host.is_stuck = False
+
+    async def _enforce(self, name: str) -> None:
+        del self._to_check[name]
+        entry = self._databases.awake.by_name.get(name)
+        if entry is None or self._mode(entry) is not (
+            PlacementMode.DEDICATED if entry.host else PlacementMode.SHARED
+        ):
+            return
+        await self._move(name, self._moves.promote if entry.host else self._moves.demote)
+        self._to_check[name] = None  # the move may have failed, or the placement may have changed again
+
+    async def _promote_busiest(self) -> None:
+        awake = self._databases.awake
+        for name, rate in self._busy.candidates(boottime()):
+            entry = self._databases.active(name)
+            if entry is None or not entry.host or not self._may_move(entry):
+                continue
+            slots = dedicated_slots(self._config, len(await self._surveyor.nodes(cached=True)))
+            if awake.load("") >= slots:
+                holder = promotion.displaced(await self._dedicated_rates(), rate)
+                is_still_busy = name in dict(self._busy.candidates(boottime()))
+                if not (
+                    holder and is_still_busy and await self._move(holder, self._moves.demote, for_load=True)
+                ):
+                    return
+            if awake.load("") < slots:
+                await self._move(name, self._moves.promote, for_load=True)
+            return
+
+    async def _move(
+        self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
+    ) -> bool:
+        entry = self._databases.active(name)
+        if for_load and (entry is None or not self._may_move(entry)):
+            return False
+        with contextlib.suppress(Error):
+            if await move(name):
+                self._stays_until[name] = boottime() + promotion.MINIMUM_STAY_SECONDS
+                return True
+        self._retry_at[name] = boottime() + _RETRY_SECONDS
+        return False
+
+    def _mode(self, entry: DatabaseEntry) -> PlacementMode:
+        return effective_mode(entry.placement, self._config)
+
+    def _may_move(self, entry: DatabaseEntry) -> bool:
+        is_held = entry.name in self._stays_until or entry.name in self._retry_at
+        return self._mode(entry) is PlacementMode.AUTO and not is_held
+
+    async def _dedicated_rates(self) -> dict[str, float]:
+        """Measure the queries per second of the dedicated databases that may be demoted."""
+        awake = self._databases.awake
+        entries = [awake.by_name[name] for name in awake.dedicated if self._may_move(awake.by_name[name])]
+        if not entries:
+            return {}
+        began, before = boottime(), await self._query_counts(entries)
+        await asyncio.sleep(_SAMPLE_SECONDS)
+        after, seconds = await self._query_counts(entries), boottime() - began
+        return {
+            entry.name: max(abs(after.get(one, 0) - before.get(one, 0)) for one in entry.copies) / seconds
+            for entry in entries
+            if all(entry.route.primary.actor in counts for counts in (before, after))
+        }
+
+    async def _query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
+        counts: dict[str, int] = {}
+        room = asyncio.Semaphore(_SAMPLED_AT_ONCE)
+
+        async def sample(actor: str) -> None:
+            async with room:
+                with contextlib.suppress(Error):
+                    status = await self._cluster.actor(
+                        Service, actor, seconds=limits.REGISTRY_SECONDS
+                    ).status()
+                    counts[actor] = status.work.queries
+
+        await asyncio.gather(*(sample(actor) for entry in entries for actor in entry.copies))
+        return counts

@@ -1,0 +1,272 @@
+"""Keeps one host running, with the guests that the catalogue assigns to it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raylite.actors.host.host import Host
+from raylite.actors.platform import log
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.supervision import restarts
+from raylite.actors.registry.supervision.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.service.service import Hold
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.hosting import Assignments, GuestConfig, HostReport
+from raylite.policies.placement.hosts import HostLoad
+from raylite.policies.quorum import majority
+from raylite.policies.restarts import Cause
+
+REPORT_SECONDS: Final = 1.0
+"""Length of a long poll."""
+_PROBE_SECONDS: Final = 0.25
+"""Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
+_OVERDUE_SECONDS: Final = 1.0
+"""Delay of a report after which the host gets no new guests."""
+_SILENT_SECONDS: Final = 3.0
+"""Further delay after which the host may have failed. It then gets one poll a second, because polls add to its load."""
+_ASSIGN_SECONDS: Final = 1.0
+"""Time that a change waits for a host. A slower host applies the change later."""
+_CUT_OFF_SECONDS: Final = 5.0
+"""Time for which a host must miss a quorum of reachable followers before it moves to another node."""
+_RELOCATION_SECONDS: Final = 30.0
+"""Minimum time between two such moves of a host, because the next node may be no better."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostContext:
+    """What all host supervisors share.
+
+    Attributes:
+        reported: Called with each report.
+        kept: Returns the guests of a host that cannot be closed for now.
+        changed: Called when room may have appeared.
+    """
+
+    cluster: Cluster
+    databases: Databases
+    versions: Versions
+    surveyor: Surveyor
+    followers: FollowerCalls
+    detector: FailureDetector
+    hold: Hold
+    reported: Callable[[HostSupervisor, HostReport], None]
+    kept: Callable[[str], tuple[str, ...]]
+    changed: Callable[[], None]
+
+
+class HostSupervisor:
+    """Supervises one host. Guests are never supervised singly: an idle guest has no lease, and is not dead.
+
+    Attributes:
+        node: The node on which the host runs or should start, or "".
+        capacity: The capacity in the host's last report, or 0.
+        busy: The busiest guests in the host's last report, with their queries per second.
+        is_stuck: Whether the host's process is about to be replaced, because a guest cannot be stopped.
+        is_adopted: Whether the host has applied a complete list from this registry.
+    """
+
+    def __init__(self, name: str, node: str, context: HostContext) -> None:
+        self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
+        self.capacity, self.is_stuck, self.is_adopted = 0, False, False
+        self.busy: tuple[tuple[str, float], ...] = ()
+        self._cluster, self._awake = context.cluster, context.databases.awake
+        self._responds = self._is_synced = False
+        self._sync_request = 0
+        self._sync_due = asyncio.Event()
+        self._cut_off_at: float | None = None
+        self._relocate_after = 0.0
+        self._replacing = asyncio.Lock()
+        self._is_stopped = asyncio.Event()
+        context.hold(self._run())
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the host runs on a node that raylite is leaving."""
+        return self.node in self._context.surveyor.draining
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether the host's process is about to end, and takes no new guests."""
+        return self.is_stuck or self.is_draining
+
+    async def _run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks = group.create_task(self._supervise()), group.create_task(self._synchronize())
+            await self._is_stopped.wait()
+            for task in tasks:
+                task.cancel()
+
+    async def stop(self) -> None:
+        """Kill the host, and stop supervising it. Raises an `Error`, and the supervision then continues."""
+        async with self._replacing:
+            await self._context.databases.catalogue.confirm()
+            await self._cluster.kill(self.name)
+            self._is_stopped.set()
+
+    @property
+    def load(self) -> HostLoad:
+        """The host as placement sees it."""
+        is_available = self._responds and self._is_synced and not self.is_retiring
+        return HostLoad(
+            self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
+        )
+
+    # Assignments
+
+    async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
+        """Send a committed change. Never raises: a host that misses the change gets a complete list."""
+        change, done = Assignments(self._context.versions.draw(), start, stop), asyncio.Event()
+
+        async def send() -> None:
+            try:
+                await self._cluster.actor(Host, self.name).assign(change)
+            except Error:
+                self._request_sync()
+            done.set()
+
+        self._context.hold(send())
+        try:
+            async with asyncio.timeout(_ASSIGN_SECONDS):
+                await done.wait()
+        except TimeoutError:
+            if stop:  # if the database returned here first, the host would keep the old guest
+                self._request_sync()
+
+    def _request_sync(self) -> None:
+        self._is_synced = False
+        self._sync_due.set()
+
+    async def _synchronize(self) -> None:
+        while True:
+            await self._sync_due.wait()
+            self._sync_due.clear()
+            request = self._sync_request
+            try:
+                # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
+                await self._context.databases.catalogue.confirm()
+                version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
+                host = self._cluster.actor(Host, self.name)
+                await host.assign(Assignments(version, guests, (), True, request))
+            except Error:
+                self._sync_due.set()
+                await asyncio.sleep(_PROBE_SECONDS)
+            else:
+                self._is_synced, self.is_adopted = not self._sync_due.is_set(), True
+                self._context.changed()
+
+    # Supervision
+
+    async def refresh(self) -> None:
+        """Fetch a report now. Never raises."""
+        with contextlib.suppress(Error):
+            host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
+            self._take(await host.report(0.0, self._context.kept(self.name)))
+
+    async def locate(self) -> None:
+        """Ask Ray where the host runs. Raises an `Error`."""
+        self.node = (await self._cluster.whereabouts(self.name)).node or self.node
+
+    async def replace(self, *, elsewhere: bool = False) -> None:
+        """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
+        async with self._replacing:
+            await self._context.databases.catalogue.confirm()  # it may be the registry that is cut off
+            self._responds = False
+            await self._cluster.kill(self.name)
+            node, avoid = ("", self.node) if elsewhere else (self.node, "")
+            await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
+
+    async def _replace_failed(self, cause: Cause) -> None:
+        await self.replace(elsewhere=cause is Cause.NODE_LOST)
+        restarts.report(self.name, cause)
+        self._context.detector.replaced(self.name)
+
+    async def _supervise(self) -> None:
+        with contextlib.suppress(Error):  # `_next_report` tries again
+            await self._cluster.start_host(self.name, self.region, self.node)
+        self._request_sync()  # an earlier registry may have left changes unsent
+        while True:
+            report = await self._next_report()
+            is_back = not self._responds
+            self._take(report)
+            with contextlib.suppress(Error):
+                if is_back or report.sync_request:
+                    await self.locate()
+                await self._check_followers(report)
+
+    def _take(self, report: HostReport) -> None:
+        self.capacity, self.busy, self._responds = report.capacity, report.busy, True
+        if report.sync_request:
+            self._sync_request = report.sync_request
+            self._sync_due.set()
+        self._context.reported(self, report)
+        self._context.changed()
+
+    async def _next_report(self) -> HostReport:
+        """Poll until the host responds, and replace it meanwhile if it has failed."""
+        arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
+        polling = asyncio.create_task(self._poll(arrived))
+        try:
+            await asyncio.wait([arrived], timeout=REPORT_SECONDS + _OVERDUE_SECONDS)
+            while not arrived.done():
+                self._responds = False
+                await asyncio.wait([arrived], timeout=_SILENT_SECONDS)
+                with contextlib.suppress(Error):
+                    await self._replace_if_failed(arrived)
+        finally:
+            polling.cancel()
+        return arrived.result()
+
+    async def _poll(self, arrived: asyncio.Future[HostReport]) -> None:
+        async def ask(seconds: float) -> None:
+            with contextlib.suppress(Error):
+                host = self._cluster.actor(Host, self.name, seconds=limits.START_SECONDS)
+                report = await host.report(seconds, self._context.kept(self.name))
+                if not arrived.done():
+                    arrived.set_result(report)
+
+        seconds = REPORT_SECONDS if self._responds else 0.0
+        eager_until = boottime() + seconds + _OVERDUE_SECONDS + _SILENT_SECONDS
+        while True:
+            self._context.hold(ask(seconds))
+            await asyncio.sleep(seconds + _PROBE_SECONDS if boottime() < eager_until else REPORT_SECONDS)
+            seconds = 0.0
+
+    async def _replace_if_failed(self, arrived: asyncio.Future[HostReport]) -> None:
+        failure = await self._context.detector.watch(self.name, lambda: asyncio.shield(arrived))
+        if failure is None:
+            return
+        self.node = failure.process.node or self.node
+        if failure.cause is Cause.CRASH:  # no actor has the name
+            async with self._replacing:
+                await self._cluster.start_host(self.name, self.region, self.node)
+        else:
+            log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
+            await self._replace_failed(failure.cause)
+
+    async def _check_followers(self, report: HostReport) -> None:
+        """Move the host to another node if it cannot reach followers that the registry can."""
+        quorum, now = majority(limits.FOLLOWERS), boottime()
+        if len(report.silent_followers) < quorum or now < self._relocate_after:
+            self._cut_off_at = None
+            return
+        has_other_node = len(await self._context.surveyor.nodes(cached=True)) > 1
+        if (
+            not has_other_node
+            or len(await self._context.followers.responding(report.silent_followers)) < quorum
+        ):
+            self._cut_off_at = None
+        elif self._cut_off_at is None:
+            self._cut_off_at = now
+        elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
+            self._relocate_after = now + _RELOCATION_SECONDS * self._context.detector.backoff(self.name)
+            log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
+            await self._replace_failed(Cause.NODE_LOST)

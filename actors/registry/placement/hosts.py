@@ -1,0 +1,162 @@
+"""The system's hosts: starts them as they are needed, and finds room in them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from itertools import count
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.host_supervisor import HostContext, HostSupervisor
+from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.supervision.followers import FollowerCalls, Surveyor
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.service.service import Hold
+from raylite.policies import limits
+from raylite.policies.errors import Overloaded, Unreachable
+from raylite.policies.hosting import HostReport, host_name
+from raylite.policies.lru import SqlCache
+from raylite.policies.placement.hosts import (
+    HostLoad,
+    choose_host,
+    choose_host_for_wake,
+    needs_host,
+    node_for_host,
+)
+from raylite.policies.system import Node, Settings, database_of, primary_name
+
+_ROOM_SECONDS: Final = 3.0
+"""Time that a guest waits for an eviction from full hosts."""
+_EVICTION_SECONDS: Final = 0.1
+"""Interval at which full hosts are asked for idle guests while a guest waits."""
+_REMEMBERED_GUESTS: Final = 65_536
+"""Closed guests whose nodes are remembered. Any other guest may have to restore its file from cold storage."""
+
+
+class Hosts:
+    """The supervisors of all hosts. See `HostContext` for `reported` and `kept`."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        databases: Databases,
+        versions: Versions,
+        surveyor: Surveyor,
+        followers: FollowerCalls,
+        detector: FailureDetector,
+        settings: Settings,
+        hold: Hold,
+        reported: Callable[[HostSupervisor, HostReport], None],
+        kept: Callable[[str], tuple[str, ...]],
+    ) -> None:
+        self._context = HostContext(
+            cluster, databases, versions, surveyor, followers, detector, hold, reported, kept, self.changed
+        )
+        self._awake, self._settings = databases.awake, settings
+        self._supervisors: dict[str, HostSupervisor] = {}
+        self._changed = asyncio.Event()
+        self._refreshed_at: dict[str, float] = {}
+        self._last_nodes: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the hosts that should run."""
+        return sorted(self._supervisors)
+
+    def __getitem__(self, name: str) -> HostSupervisor:
+        if name not in self._supervisors:
+            self._supervisors[name] = HostSupervisor(name, "", self._context)
+        return self._supervisors[name]
+
+    async def adopt(self) -> None:
+        """Supervise the hosts that run, and those that have guests in the catalogue."""
+        for name in sorted({*await self._context.cluster.hosts(), *self._awake.hosts}):
+            _ = self[name]
+
+    async def remove(self, name: str) -> None:
+        """Stop a host that has no guests, without a successor. Raises an `Error`."""
+        if guests := self._awake.load(name):
+            raise Unreachable(name, f"the host still has {guests:,} guests")
+        await self[name].stop()
+        del self._supervisors[name]
+
+    def changed(self) -> None:
+        """Tell the guests that wait for room to look again."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def closed(self, actor: str, host: str) -> None:
+        """Note that a guest has left a host, whose node keeps the guest's files."""
+        self._last_nodes.put(actor, self[host].node)
+        self.changed()
+
+    @contextlib.asynccontextmanager
+    async def place(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
+        """Reserve room for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
+
+        Without a `node`, the guest's last node is preferred.
+
+        Raises:
+            Overloaded: The region's hosts are full of databases that are in use.
+            Unreachable: No host of the region responds.
+        """
+        in_region = await self._nodes_in(region)
+        is_primary, began = actor == primary_name(database_of(actor)), boottime()
+        while True:
+            loads = self._loads(region)
+            if needs_host([one for one in loads if not self[one.name].is_retiring], for_primary=is_primary):
+                self._start_host(region, in_region)
+            last_node = self._last_nodes.get(actor, "")
+            if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
+                break
+            await self._wait_for_room(actor, region, boottime() - began)
+        with self._awake.reserved(actor, host):
+            yield host
+
+    async def has_alternative(self, host: HostSupervisor) -> bool:
+        """Return whether another host of the region has room, or can start."""
+        nodes, loads = await self._nodes_in(host.region), self._loads(host.region)
+        can_start = self._node_for_host(host.region, nodes) is not None
+        return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
+
+    async def _nodes_in(self, region: str) -> list[Node]:
+        nodes = () if self._settings.virtual else await self._context.surveyor.nodes(cached=True)
+        return [one for one in nodes if one.region == region]
+
+    def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
+        ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
+        staying = [one for one in self._loads(region) if not self[one.name].is_draining]
+        return node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
+
+    def _loads(self, region: str) -> list[HostLoad]:
+        return [one.load for one in self._supervisors.values() if one.region == region]
+
+    def _start_host(self, region: str, nodes: list[Node]) -> None:
+        node = self._node_for_host(region, nodes)
+        if node is not None:
+            name = next(
+                name for number in count() if (name := host_name(region, number)) not in self._supervisors
+            )
+            self._supervisors[name] = HostSupervisor(name, node, self._context)
+
+    async def _wait_for_room(self, actor: str, region: str, waited_seconds: float) -> None:
+        loads, changed = self._loads(region), self._changed
+        if all(one.capacity for one in loads) and waited_seconds >= _ROOM_SECONDS:
+            raise Overloaded(
+                f"The hosts of region {region!r} are full, and none of their databases is idle.",
+                sum(one.guests for one in loads),
+                "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
+            )
+        if waited_seconds >= limits.START_SECONDS:
+            raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
+        for one in loads:
+            if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_SECONDS:
+                self._refreshed_at[one.name] = boottime()
+                self._context.hold(self[one.name].refresh())  # its report starts evictions
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_EVICTION_SECONDS):
+                await changed.wait()

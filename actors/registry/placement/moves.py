@@ -1,0 +1,169 @@
+"""Moves an active database between a host and dedicated actors, out of a host that must end, or off a draining node.
+
+A move is an ordinary takeover, and the catalogue's commit decides it. If the registry dies before the commit, its
+successor stops the new primary. If it dies afterwards, the successor stops the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.host_supervisor import HostSupervisor
+from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.service.service import Service
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
+from raylite.policies.hosting import PlacementMode
+from raylite.policies.system import database_of, primary_name
+
+DRAIN_SECONDS: Final = 2.0
+"""Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
+_SERVING_SECONDS: Final = 1.0
+"""Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
+_EVACUATION_SECONDS: Final = 30.0
+"""Time that the guests of a retiring host have to move. The rest restart with the host."""
+_EVACUATED_AT_ONCE: Final = 16
+
+
+class Moves:
+    """Carries out moves. Each method raises an `Error` if it fails, and the reconciler then cleans up."""
+
+    def __init__(self, databases: Databases, reconciler: Reconciler, hosts: Hosts, cluster: Cluster) -> None:
+        self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
+
+    async def promote(self, name: str) -> bool:
+        """Move a hosted database to dedicated actors. Return False if it is not hosted or does not drain."""
+        actor = primary_name(name)
+        async with self._databases.locked(name):
+            entry = self._databases.active(name)
+            if entry is None or not entry.host or self._hosts[entry.host].is_draining:
+                return False
+            try:
+                await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
+                with self._databases.awake.reserved(actor, ""):
+                    await self._reconciler.start_standby(entry, self._hosts[entry.host].node)
+                    await self._cluster.actor(Primary, actor, seconds=limits.START_SECONDS).status()
+                    if is_drained := await self._drain(entry):
+                        await self._databases.commit(entry.in_hosts({}))
+            except BaseException:
+                self._reconciler.schedule(name)
+                raise
+            await self._reconciler.reconcile(name)
+            return is_drained
+
+    async def demote(self, name: str) -> bool:
+        """Move a dedicated database to a host. Return False if it is not dedicated or does not drain."""
+        actor = primary_name(name)
+        async with self._databases.locked(name):
+            entry = self._databases.active(name)
+            if entry is None or entry.host:
+                return False
+            node = (await self._cluster.whereabouts(actor)).node
+            async with self._hosts.place(actor, entry.region, node) as host:
+                if not await self._drain(entry):
+                    return False
+                await self._databases.commit(entry.in_hosts({actor: host}))
+            await self._reconciler.reconcile(name)
+            return True
+
+    async def retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+        """Pin the databases of stuck guests to dedicated actors, move the other guests, and replace the host."""
+        for name in dict.fromkeys(map(database_of, stuck)):
+            with contextlib.suppress(DatabaseNotFound):
+                await self._isolate(name, stuck)
+        room = asyncio.Semaphore(_EVACUATED_AT_ONCE)
+
+        async def evacuate(actor: str) -> None:
+            async with room:
+                with contextlib.suppress(Error):
+                    await self.evacuate(actor, host, host.node)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_EVACUATION_SECONDS):
+                if await self._hosts.has_alternative(host):
+                    await asyncio.gather(*map(evacuate, self._databases.awake.guests(host.name)))
+        await host.replace()
+
+    async def _isolate(self, name: str, stuck: tuple[str, ...]) -> None:
+        async with self._databases.locked(name):
+            entry = await self._databases.get(name)
+            if entry.host and primary_name(name) not in stuck:
+                with contextlib.suppress(Error):
+                    await self._drain_within(entry, 0.0)
+            pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
+            await self._databases.commit(pinned.in_hosts({}))
+            with contextlib.suppress(Error):  # it goes on in the background
+                await self._reconciler.reconcile(name)
+
+    async def relocate(self, actor: str, source: str, node: str = "") -> None:
+        """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
+        name = database_of(actor)
+        async with self._databases.locked(name):
+            entry = self._databases.active(name)
+            if entry is None or entry.copies.get(actor) != "":  # the actor should not run at all
+                self._reconciler.suspect(name, (actor,))
+                await self._reconciler.reconcile(name)
+                return
+            if (await self._cluster.whereabouts(actor)).node != source:
+                return
+            if actor == primary_name(name):
+                await self._drain_within(entry, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._reconciler.relocate(entry, actor, source, node)
+        await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
+
+    async def next_node(self, actor: str, source: HostSupervisor) -> str:
+        """Return the node of a host that has room for a guest of `source`. Start such a host if necessary."""
+        async with (
+            self._databases.locked(database_of(actor)),
+            self._hosts.place(actor, source.region) as host,
+        ):
+            return self._hosts[host].node
+
+    async def evacuate(self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0) -> None:
+        """Move a guest out of a retiring host, preferably to `node`. See `_drain_within` for `seconds`."""
+        name = database_of(actor)
+        async with self._databases.locked(name):
+            entry = self._databases.active(name)
+            if entry is None or entry.hosts.get(actor) != source.name:
+                return
+            async with self._hosts.place(actor, source.region, node) as host:
+                if actor == primary_name(name):
+                    await self._drain_within(entry, seconds)
+                await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
+            await self._reconciler.reconcile(name)
+
+    async def _drain_within(self, entry: DatabaseEntry, seconds: float) -> None:
+        """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
+
+        Between two attempts the primary serves the queries that it has turned away. The last attempt gives up the open
+        transactions and cursors. A primary that does not respond counts as drained.
+
+        Raises:
+            Unreachable: The primary is running a script or an import, whose client could not learn the outcome.
+        """
+        until, is_drained = boottime() + seconds, True
+        with contextlib.suppress(Error):
+            while not await self._drain(entry):
+                if boottime() >= until:
+                    is_drained = await self._drain(entry, force=True)
+                    break
+                await asyncio.sleep(_SERVING_SECONDS)
+        if not is_drained:
+            raise Unreachable(
+                primary_name(entry.name), "the move waits for a running script, import or restore"
+            )
+
+    async def _drain(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
+        seconds = DRAIN_SECONDS + limits.REGISTRY_SECONDS
+        primary = self._cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
+        return await primary.drain(DRAIN_SECONDS, force)

@@ -1,0 +1,84 @@
+"""Sends the routes of the active databases to the routing actor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.supervision import restarts
+from raylite.actors.registry.supervision.liveness import FailureDetector
+from raylite.actors.routing.routing import Routing
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseState, RoutingTable
+from raylite.policies.errors import Error
+from raylite.policies.system import ROUTING
+
+_COALESCE_SECONDS: Final = 0.1
+"""Pause after each message, during which changes gather for the next."""
+
+
+class Publication:
+    """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
+
+    def __init__(
+        self, awake: AwakeDatabases, cluster: Cluster, versions: Versions, detector: FailureDetector
+    ) -> None:
+        self._awake, self._cluster, self._versions, self._detector = awake, cluster, versions, detector
+        self._delivered = 0
+        self._changed: dict[str, None] = {}
+        self._due, self._sending = asyncio.Event(), asyncio.Lock()
+
+    def changed(self, name: str) -> None:
+        """Publish a database's route soon."""
+        if self._delivered or self._sending.locked():  # otherwise the next message has every route
+            self._changed[name] = None
+        self._due.set()
+
+    async def run(self) -> None:
+        """Publish changes until cancelled."""
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            await self.flush()
+            await asyncio.sleep(_COALESCE_SECONDS if self._delivered else limits.RETRY_SECONDS)
+
+    async def flush(self) -> None:
+        """Publish the pending changes now. After a failure, `check_routing` repairs the table."""
+        with contextlib.suppress(Error, TimeoutError):
+            async with asyncio.timeout(limits.CALL_SECONDS):
+                await self.publish(whole=False)
+
+    async def publish(self, *, whole: bool = True) -> None:
+        """Send all routes, or the changed ones. Raises an `Error`."""
+        async with self._sending:
+            since, changed, entries = 0 if whole else self._delivered, self._changed, self._awake.by_name
+            if since and not changed:
+                return
+            routes = {
+                name: entries[name].route
+                for name in (changed if since else entries)
+                if name in entries and entries[name].state is DatabaseState.ACTIVE
+            }
+            gone = tuple(name for name in changed if name not in routes) if since else ()
+            table = RoutingTable(self._versions.draw(), routes, since=since, gone=gone)
+            self._changed, self._delivered = {}, 0
+            await self._cluster.publish(table)
+            self._delivered = table.version
+
+    async def check_routing(self) -> None:
+        """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
+        with contextlib.suppress(Error):
+            expected = self._delivered
+            if await self._cluster.published() < expected or not (expected or self._sending.locked()):
+                await self.publish()
+            return
+        with contextlib.suppress(Error):
+            if failure := await self._detector.watch(ROUTING, self._cluster.actor(Routing, ROUTING).pid):
+                await self._cluster.replace_routing()
+                restarts.report(ROUTING, failure.cause)
+                self._detector.replaced(ROUTING)
+            await self.publish()

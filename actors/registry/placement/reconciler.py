@@ -1,0 +1,322 @@
+"""Makes the cluster match the catalogue, one database at a time. Every step is safe to repeat."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from raylite.actors.platform import machine
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.awake import config_of, primary_config, region_of
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.supervision.followers import Enlistment, Surveyor
+from raylite.actors.registry.supervision.rebuilding import Rebuilding
+from raylite.actors.registry.supervision.starts import STARTS_PER_NODE, StartQueue
+from raylite.actors.service.service import Hold
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.config import Config
+from raylite.policies.errors import Error
+from raylite.policies.hosting import PlacementMode
+from raylite.policies.placement import hosts as host_placement
+from raylite.policies.placement.hosts import effective_mode
+from raylite.policies.placement.replication import Replication, ReplicationMode
+from raylite.policies.system import database_of, primary_name, replica_name
+
+_RETRY: Final = Backoff(0.2, 2 * limits.LOOK_SECONDS)
+_NAMED_PROBLEMS: Final = 10
+
+
+@dataclass(eq=False, slots=True)
+class Run:
+    """A primary or replica that may be running. An empty `database_id` means that it must stop."""
+
+    actor: str
+    host: str
+    database_id: str
+    is_started: bool = False
+
+
+class Reconciler:
+    """Starts and stops actors and guests until they are those of the catalogue.
+
+    Invariant: every primary or replica that may be running has a `Run`, unless its host is due a complete list. A
+    stale actor therefore stops before another database takes its name.
+    """
+
+    def __init__(
+        self,
+        databases: Databases,
+        cluster: Cluster,
+        hosts: Hosts,
+        surveyor: Surveyor,
+        enlistment: Enlistment,
+        rebuilding: Rebuilding,
+        publication: Publication,
+        config: Config,
+        hold: Hold,
+    ) -> None:
+        self._databases, self._awake, self._cluster, self._hosts = databases, databases.awake, cluster, hosts
+        self._surveyor, self._enlistment, self._rebuilding = surveyor, enlistment, rebuilding
+        self._publication, self._config, self._hold = publication, config, hold
+        self._runs: dict[str, list[Run]] = {}
+        self._scheduled: dict[str, bool] = {}
+        self._failures: dict[str, str] = {}
+        self._room = asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        self._starts = StartQueue(cluster, self.schedule, hold)
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """The databases that do not match the catalogue, with the reasons."""
+        found = [f"database {name!r} could not start: {why}" for name, why in self._failures.items()]
+        hidden = len(found) - _NAMED_PROBLEMS
+        return (
+            *found[:_NAMED_PROBLEMS],
+            *([f"{hidden:,} more databases could not start"] if hidden > 0 else ()),
+        )
+
+    async def adopt(self) -> None:
+        """Take over from an earlier registry, which may have died at any step."""
+        running = dict.fromkeys(await self._cluster.copies())
+        await self._hosts.adopt()  # each host gets a complete list
+        for name, entry in self._awake.by_name.items():
+            self._runs[name] = [
+                Run(actor, host, entry.database_id, bool(host) or actor in running)
+                for actor, host in entry.copies.items()
+            ]
+            if not entry.host or _eager_regions(entry):
+                self.schedule(name)
+        for actor in running:
+            self.suspect(database_of(actor), (actor,))
+            self.schedule(database_of(actor))
+
+    def primary_run(self, name: str) -> Run | None:
+        """Return an object that changes when the database's primary moves, or is stopped and started again."""
+        return next((run for run in self._runs.get(name, ()) if run.actor == primary_name(name)), None)
+
+    def has_started(self, actor: str) -> bool:
+        """Return whether a dedicated actor of this name was started, and should still run."""
+        runs = self._runs.get(database_of(actor), ())
+        return any(run.actor == actor and run.is_started and run.database_id and not run.host for run in runs)
+
+    def is_adopted(self, entry: DatabaseEntry) -> bool:
+        """Return False while this registry's first list may still restart the database's primary in its host."""
+        return not entry.host or self._hosts[entry.host].is_adopted
+
+    def schedule(self, name: str) -> None:
+        """Reconcile a database in the background, and retry until that succeeds."""
+        if name not in self._scheduled:
+            self._hold(self._retry(name))
+        self._scheduled[name] = True
+
+    async def _retry(self, name: str) -> None:
+        attempt = 0
+        while self._scheduled[name]:
+            self._scheduled[name] = False
+            try:
+                async with self._room, self._databases.locked(name):
+                    await self.reconcile(name)
+            except Error as error:
+                self._failures[name], self._scheduled[name] = error.summary, True
+                await asyncio.sleep(_RETRY.delay(attempt, machine.here.random()))
+                attempt += 1
+        del self._scheduled[name]
+        self._failures.pop(name, None)
+
+    # The caller of each of the following methods holds the database's lock.
+
+    def suspect(self, name: str, actors: Iterable[str]) -> None:
+        """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
+        runs = self._runs.setdefault(name, [])
+        known = {run.actor for run in runs if not run.host}
+        runs += [Run(actor, "", "") for actor in actors if actor not in known]
+
+    def restart(self, name: str) -> None:
+        """Restart a database's primary and replicas in the background, if the catalogue still has them."""
+        for run in self._runs.get(name, ()):
+            run.database_id = ""
+        self.schedule(name)
+
+    async def start_standby(self, entry: DatabaseEntry, node: str) -> None:
+        """Start a dedicated primary that waits for the directory of the hosted one. `reconcile` keeps or stops it."""
+        run = Run(primary_name(entry.name), "", entry.database_id)
+        self._runs.setdefault(entry.name, []).append(run)
+        await self._cluster.start_primary(primary_config(entry, 2 * limits.START_SECONDS), node=node)
+        run.is_started = True
+
+    async def relocate(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
+        """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
+        try:
+            if actor == primary_name(entry.name):
+                await self._stop(Run(actor, "", ""), gracefully=True)
+                await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
+            else:
+                await self._cluster.kill(actor)
+                await self._cluster.start_replica(entry, region_of(actor), avoid, strictly=True)
+        except BaseException:
+            self.restart(entry.name)
+            raise
+
+    async def enlist(self, entry: DatabaseEntry) -> DatabaseEntry:
+        """Give a database followers and a log, unless it has them."""
+        if entry.members is None:
+            await self._rebuilding.begin(entry)
+            entry = await self._databases.commit(entry, await self._enlistment.join(entry))
+        if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
+            await self._enlistment.found_once(entry)
+        return entry
+
+    @contextlib.asynccontextmanager
+    async def activation(
+        self, entry: DatabaseEntry, *, briefly: bool = False
+    ) -> AsyncGenerator[DatabaseEntry]:
+        """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block.
+
+        A database that wakes only `briefly` takes no dedicated slot, because that would start several processes.
+        """
+        await self._stop_unwanted(entry.name)  # after the commit, a later registry would take them for wanted
+        entry = await self.enlist(entry)
+        nodes, regions = await self._surveyor.nodes(cached=True), await self._surveyor.regions(cached=True)
+        entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
+        if await self._wakes_dedicated(entry, len(nodes), briefly=briefly):
+            with self._awake.reserved(actor, ""):
+                yield entry
+        else:
+            async with self._hosts.place(actor, entry.region) as host:
+                yield entry.in_hosts({actor: host})
+
+    async def _wakes_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
+        """Return whether a database wakes in its own actors, which takes seconds.
+
+        With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
+        wakes are frequent, and the slots are kept for the busy ones.
+        """
+        mode = effective_mode(entry.placement, self._config)
+        if mode is not PlacementMode.AUTO:
+            return mode is PlacementMode.DEDICATED
+        slots = host_placement.dedicated_slots(self._config, nodes)
+        if briefly or len(self._awake.by_name) > slots:
+            return False
+        return await self._databases.catalogue.count() <= slots and self._awake.load("") < slots
+
+    async def reconcile(self, name: str, *, replicas: bool = True) -> None:
+        """Make a database's actors and route match the catalogue. After an error, go on in the background.
+
+        With `replicas` false only the primary is changed, and the caller must see to the rest. A dedicated actor that
+        must wait for its turn starts in the background.
+        """
+        try:
+            entry = self._awake.by_name.get(name)
+            if entry is not None and entry.state is DatabaseState.RECOVERING:
+                async with self.activation(entry) as active:
+                    entry = await self._databases.commit(active)
+            if entry is None:
+                self._publication.changed(name)
+                await self._stop_unwanted(name)
+                return
+            await self._stop_unwanted(name, only=primary_name(name))
+            await self._start(entry, primary_name(name))
+            self._publication.changed(name)
+            if replicas:
+                await self._reconcile_replicas(entry)
+        except BaseException:  # the caller may have been cancelled
+            self.schedule(name)
+            raise
+
+    async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
+        """Place and start a replica of a hosted database."""
+        actor = replica_name(entry.name, region)
+        async with self._hosts.place(actor, region) as host:
+            entry = await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
+        try:
+            await self._start(entry, actor)
+        finally:
+            self._publication.changed(entry.name)
+        return entry
+
+    async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
+        await self._stop_unwanted(entry.name)
+        for actor in entry.copies:
+            await self._start(entry, actor)
+        for region in _eager_regions(entry):
+            entry = await self.open_replica(entry, region)
+
+    async def _start(self, entry: DatabaseEntry, actor: str) -> None:
+        host, runs = entry.hosts.get(actor, ""), self._runs.setdefault(entry.name, [])
+        run = next((one for one in runs if (one.actor, one.host) == (actor, host)), None)
+        if run is None:
+            runs.append(run := Run(actor, host, entry.database_id))
+        if run.is_started:
+            return
+        if host:
+            await self._hosts[host].assign(start=(config_of(entry, actor),))
+        elif not await self._start_process(entry, actor):
+            return
+        run.is_started = True
+
+    async def _start_process(self, entry: DatabaseEntry, actor: str) -> bool:
+        """Start a dedicated actor. Return False if it must wait: the queue then schedules its database."""
+        width = sum(max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.nodes(cached=True))
+        if not self._starts.take_turn(actor, width):
+            return False
+        try:
+            if actor == primary_name(entry.name):
+                await self._cluster.start_primary(primary_config(entry))
+            else:
+                await self._cluster.start_replica(entry, region_of(actor))
+        except BaseException:
+            self._starts.remove(actor)
+            raise
+        self._starts.started(actor)
+        return True
+
+    async def _stop_unwanted(self, name: str, only: str = "") -> None:
+        entry, runs = self._awake.by_name.get(name), self._runs.get(name, [])
+        wanted = (
+            {(actor, host, entry.database_id) for actor, host in entry.copies.items()} if entry else set()
+        )
+        for run in [*runs]:
+            if only in ("", run.actor) and (run.actor, run.host, run.database_id) not in wanted:
+                has_successor = (
+                    entry is not None and bool(entry.host) and run.database_id == entry.database_id
+                )
+                run.database_id = ""
+                await self._stop(run, gracefully=has_successor and run.actor == primary_name(name))
+                runs.remove(run)
+        if not runs:
+            self._runs.pop(name, None)
+
+    async def _stop(self, run: Run, *, gracefully: bool) -> None:
+        if run.host:
+            await self._hosts[run.host].assign(stop=(run.actor,))
+            self._hosts.closed(run.actor, run.host)
+            return
+        self._starts.remove(run.actor)
+        if gracefully:  # it releases its lease, so that its successor need not wait
+            with contextlib.suppress(Error):
+                await self._cluster.actor(Primary, run.actor, seconds=limits.REGISTRY_SECONDS).stop()
+        await self._cluster.kill(run.actor)
+
+
+def with_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
+    """Add the regions that a database's replication includes. A region whose nodes are down keeps its replica."""
+    replicas = Replication.parse(entry.replication).wanted({*regions, *entry.replicas})
+    return msgspec.structs.replace(entry, replicas=replicas).in_hosts(entry.hosts)
+
+
+def has_listed_replicas(entry: DatabaseEntry) -> bool:
+    """Return whether a database's replicas run whenever it is awake, even in hosts."""
+    return Replication.parse(entry.replication).mode is ReplicationMode.STATIC
+
+
+def _eager_regions(entry: DatabaseEntry) -> tuple[str, ...]:
+    return entry.on_demand if has_listed_replicas(entry) else ()

@@ -1,0 +1,1 @@
+"""Finds and repairs databases that have lost a follower, a primary or a replica."""

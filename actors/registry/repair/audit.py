@@ -1,0 +1,182 @@
+"""Checks in the background that followers still hold their databases, and repairs those that hibernate."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+from raylite.actors.core import messages as m
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error
+from raylite.policies.quorum import Members
+
+PAGE_DATABASES: Final = 1000
+"""Databases that one step of the audit checks. A step blocks the registry's event loop for a few milliseconds."""
+_STEPS_PER_INTERVAL: Final = 60
+"""Steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
+
+Ask = Callable[[str, m.Check], Awaitable[object]]
+"""Returns the named follower's response, or raises an `Error`."""
+Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
+"""Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
+
+
+async def lacking(ask: Ask, entries: Sequence[DatabaseEntry]) -> Mapping[str, set[str] | None]:
+    """Return for each member the ids of the databases that it lacks, or None if it does not respond."""
+    expected: dict[str, list[tuple[str, str]]] = {}
+    for entry in entries:
+        for one in entry.members.current if entry.members else ():
+            expected.setdefault(one.follower, []).append((entry.database_id, one.incarnation))
+
+    async def check(follower: str, holdings: list[tuple[str, str]]) -> set[str] | None:
+        found, left = set[str](), iter(holdings)
+        while part := tuple(islice(left, limits.CHECKED_DATABASES)):
+            try:
+                answer = await ask(follower, m.Check("", part))
+            except Error:
+                return None
+            if not isinstance(answer, m.Lacking):
+                return None
+            found.update(answer.databases)
+        return found
+
+    answers = await asyncio.gather(*(check(*one) for one in expected.items()))
+    return dict(zip(expected, answers, strict=True))
+
+
+def followers_of(members: Members | None) -> list[str]:
+    """Return the names of the current members."""
+    return [one.follower for one in members.current] if members else []
+
+
+class FollowerAudit:
+    """Walks the catalogue page by page. A hibernating database has no primary that would notice a lost follower.
+
+    Args:
+        page: Returns up to a number of databases whose names follow a name.
+        present: Returns the followers on live nodes.
+        ask: Calls a follower.
+        repair: Repairs one database.
+        width: Returns the number of databases that may be awake for repair at a time.
+        clock: Returns the time in seconds.
+
+    Attributes:
+        behind: The ids of databases of which a follower still has entries that the others have trimmed.
+        is_complete: Set once `holder_sets` covers every database.
+    """
+
+    def __init__(
+        self,
+        page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
+        present: Callable[[], Awaitable[set[str]]],
+        ask: Ask,
+        repair: Repair,
+        width: Callable[[], Awaitable[int]],
+        clock: Callable[[], float] = boottime,
+    ) -> None:
+        self._page, self._present, self._ask, self._repair = page, present, ask, repair
+        self._width, self._clock = width, clock
+        self._after = ""
+        self._silent_since: dict[str, float] = {}
+        self._tried_at: dict[str, float] = {}
+        self._this_pass: set[frozenset[str]] = set()
+        self._last_pass: set[frozenset[str]] = set()
+        self.behind: set[str] = set()
+        self.is_complete = asyncio.Event()
+
+    @property
+    def holder_sets(self) -> set[frozenset[str]]:
+        """The distinct sets of followers that held some database at its last check. Silent members count."""
+        return self._last_pass | self._this_pass
+
+    def note(self, members: Members | None) -> None:
+        """Add the members of a database that the audit may not have seen yet to `holder_sets`."""
+        if members is not None:
+            self._this_pass.add(frozenset(followers_of(members)))
+
+    def forget(self, followers: Collection[str]) -> None:
+        """Remove the sets with followers that are members of no database any more."""
+        self._last_pass = {one for one in self._last_pass if one.isdisjoint(followers)}
+        self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
+
+    async def run(self) -> None:
+        """Take a census, and then audit until cancelled."""
+        await self.census()
+        while True:
+            await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._after else 1))
+            with contextlib.suppress(Error):
+                while not await self.step():
+                    pass
+
+    async def census(self) -> None:
+        """Check every database once, without pauses or repairs, and then set `is_complete`."""
+        after, silent = "", set[str]()
+
+        async def ask(follower: str, message: m.Check) -> object:
+            return None if follower in silent else await self._ask(follower, message)  # one timeout in all
+
+        while not self.is_complete.is_set():
+            try:
+                entries = await self._page(after, PAGE_DATABASES)
+            except Error:
+                await asyncio.sleep(limits.LOOK_SECONDS)
+                continue
+            found = await lacking(ask, entries)
+            silent.update(one for one, lost in found.items() if lost is None)
+            self._note_holders(entries, found)
+            if len(entries) < PAGE_DATABASES:
+                self.is_complete.set()
+            else:
+                after = entries[-1].name
+
+    def _note_holders(self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]) -> None:
+        for entry in entries:
+            if members := followers_of(entry.members):
+                held = (one for one in members if entry.database_id not in (found[one] or ()))
+                self._this_pass.add(frozenset(held))
+
+    async def step(self) -> bool:
+        """Check one page and repair its databases, the most damaged first. Return False if time ran out."""
+        entries = await self._page(self._after, PAGE_DATABASES)
+        found, now = await lacking(self._ask, entries), self._clock()
+        self._note_holders(entries, found)
+        responding = {one for one, lost in found.items() if lost is not None}
+        silent = dict.fromkeys(found, now) | self._silent_since
+        self._silent_since = {one: since for one, since in silent.items() if one not in responding}
+        gone = {
+            one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
+        }
+        present = await self._present() if gone else set[str]()
+        room, until = asyncio.Semaphore(await self._width()), now + limits.SLEEPERS_SECONDS
+
+        damaged: list[tuple[DatabaseEntry, list[str]]] = []
+        for entry in entries:
+            members = followers_of(entry.members)
+            empty = [one for one in members if entry.database_id in (found[one] or ())]
+            replaceable = [one for one in members if one in gone and present - gone - set(members)]
+            if entry.asleep and (empty or replaceable or entry.database_id in self.behind):
+                damaged.append((entry, [*replaceable, *empty]))
+
+        async def repair(entry: DatabaseEntry, lost: list[str]) -> bool:
+            async with room:
+                if self._clock() >= until:
+                    return False
+                self.behind.discard(entry.database_id)
+                self._tried_at[entry.database_id] = self._clock()
+                with contextlib.suppress(Error):  # the next pass tries again
+                    await self._repair(entry, next((one for one in lost if one in gone), ""))
+                return True
+
+        self._tried_at = {one.database_id: self._tried_at.get(one.database_id, 0.0) for one, _ in damaged}
+        damaged.sort(key=lambda one: (-len(one[1]), self._tried_at[one[0].database_id]))
+        if not all(await asyncio.gather(*(repair(*one) for one in damaged))):
+            return False
+        self._after = entries[-1].name if len(entries) == PAGE_DATABASES else ""
+        if not self._after:
+            self._last_pass, self._this_pass = self._this_pass, set()
+        return True

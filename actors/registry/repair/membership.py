@@ -1,0 +1,86 @@
+"""Responds to followers that ask about their logs, and repairs the membership of hibernating databases."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.lifecycle.hibernation import Hibernation
+from raylite.actors.registry.lifecycle.waking import Waking
+from raylite.actors.registry.repair.audit import followers_of
+from raylite.actors.registry.supervision.followers import Enlistment
+from raylite.actors.service.service import Hold
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error
+from raylite.policies.system import primary_name
+
+_REMINDED_AT_ONCE: Final = 8
+"""Hosted databases whose followers are reminded of their logs within `limits.MISSED_SECONDS`."""
+
+
+class Membership:
+    """The registry's part in keeping each database at five followers."""
+
+    def __init__(
+        self,
+        databases: Databases,
+        cluster: Cluster,
+        enlistment: Enlistment,
+        waking: Waking,
+        hibernation: Hibernation,
+        hold: Hold,
+    ) -> None:
+        self._databases, self._cluster, self._enlistment = databases, cluster, enlistment
+        self._waking, self._hibernation, self._hold = waking, hibernation, hold
+        self._reminded: set[str] = set()
+
+    async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
+        """Return whether a follower is certainly no longer a member. Raises an `Error` if the primary is silent."""
+        noted = followers_of(entry.members)
+        if entry.asleep or (entry.host and follower in noted):  # followers ask about every idle guest
+            return bool(noted) and follower not in noted
+        actor = primary_name(entry.name)
+        primary = self._cluster.actor(Primary, actor, host=entry.host, seconds=limits.REGISTRY_SECONDS)
+        members = await primary.current_members() if entry.host else (await primary.status()).members
+        return bool(members) and follower not in members
+
+    def remind_followers(self, entry: DatabaseEntry) -> None:
+        """Create a missed guest's log again, since a follower that never got it cannot vote. Does little in a storm."""
+        if entry.database_id not in self._reminded and len(self._reminded) < _REMINDED_AT_ONCE:
+            self._reminded.add(entry.database_id)
+            self._hold(self._remind(entry))
+
+    async def _remind(self, entry: DatabaseEntry) -> None:
+        with contextlib.suppress(Error):
+            await self._enlistment.found(entry)
+        await asyncio.sleep(limits.MISSED_SECONDS)
+        self._reminded.discard(entry.database_id)
+
+    async def repair(self, entry: DatabaseEntry, gone: str) -> None:
+        """Wake a database so that its primary restores a lost log, or replaces the follower `gone`.
+
+        The database then hibernates again unless it is in use, because one lost disk can affect thousands.
+        """
+        await self._waking.wake(entry.name)
+        until, is_late = boottime() + limits.HEALING_SECONDS, False
+        while not is_late:
+            await asyncio.sleep(limits.REJOIN_SECONDS / 4)
+            is_late, now = boottime() >= until, self._databases.awake.by_id(entry.database_id)
+            if now is None:
+                return
+            with contextlib.suppress(Error):  # the primary is not up yet, or the replacement is silent too
+                if gone and not is_late:
+                    seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
+                    primary = self._cluster.actor(
+                        Primary, primary_name(now.name), host=now.host, seconds=seconds
+                    )
+                    await primary.replace_follower(gone)
+                    gone = ""
+                if await self._hibernation.hibernate(now, limits.WOKEN_SECONDS, trims=True):
+                    return

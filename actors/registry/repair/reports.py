@@ -1,0 +1,77 @@
+"""Handles reports of unresponsive primaries and replicas from clients, followers and the routing actor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+
+from raylite.actors.registry.catalogue.awake import region_of
+from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.repair.membership import Membership
+from raylite.actors.registry.supervision.supervisor import Supervision
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error
+from raylite.policies.system import database_of, primary_name, replica_name
+
+
+class FailureReports:
+    """Passes reports of dedicated actors to `Supervision`.
+
+    A report never ends a guest, because its host is supervised. It never starts an actor that waits for its turn.
+    """
+
+    def __init__(
+        self,
+        databases: Databases,
+        reconciler: Reconciler,
+        supervision: Supervision,
+        membership: Membership,
+        lookup: Callable[[str], Awaitable[DatabaseEntry]],
+    ) -> None:
+        self._databases, self._reconciler, self._supervision = databases, reconciler, supervision
+        self._membership, self._lookup = membership, lookup
+
+    async def primary_missing(self, name: str) -> bool:
+        """See `Registry.report_missing`."""
+        if (entry := self._databases.active(name)) and entry.host:
+            self._membership.remind_followers(entry)
+            return False
+        entry = await self._lookup(name)
+        if not entry.asleep:
+            return await self._primary_missed(entry)
+        async with self._databases.unchanged(entry) as now:
+            if now.asleep:  # the reporter may be a replica that should have stopped
+                replicas = (replica_name(now.name, region) for region in now.replicas)
+                self._reconciler.suspect(now.name, (primary_name(now.name), *replicas))
+                await self._reconciler.reconcile(now.name)
+        return False
+
+    async def primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
+        """See `Registry.report_silent`."""
+        awake = {one: self._databases.awake.by_id(one) for one in database_ids}
+        others = [one for one, entry in awake.items() if entry is None]
+        existing = await self._databases.catalogue.existing(others) if others else ()
+        room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
+
+        async def check(entry: DatabaseEntry) -> None:
+            async with room:
+                with contextlib.suppress(Error):  # it is reported again
+                    await self._primary_missed(entry)
+
+        await asyncio.gather(
+            *(check(one) for one in awake.values() if one and one.name in self._databases.awake.dedicated)
+        )
+        return tuple(one for one in others if one not in existing)
+
+    async def replica_lost(self, replica: str) -> bool:
+        """See `Registry.report_lost`."""
+        entry = await self._databases.get(database_of(replica))
+        is_started = self._reconciler.has_started(replica)
+        return is_started and await self._supervision.replica_lost(entry, region_of(replica))
+
+    async def _primary_missed(self, entry: DatabaseEntry) -> bool:
+        is_started = not entry.host and self._reconciler.has_started(primary_name(entry.name))
+        return is_started and await self._supervision.primary_missed(entry)

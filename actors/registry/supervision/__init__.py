@@ -1,0 +1,1 @@
+"""Starts actors, detects those that have failed, and replaces them."""

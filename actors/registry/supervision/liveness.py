@@ -1,0 +1,174 @@
+"""Decides whether an unresponsive actor has failed or is only slow (docs/internals/architecture.md#supervision).
+
+One rule applies to every actor: an actor that is starting or making progress is not hung. Silence alone proves nothing
+on a busy machine, where the observer may be the slow one, and where a replacement adds to the load. The evidence
+therefore comes from the kernel of the actor's node, through a follower on that node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from raylite.actors.follower.follower import Follower
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.progress import PROGRESS_SECONDS, Progress
+from raylite.actors.ports.cluster import Cluster, Whereabouts
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.restarts import Cause
+from raylite.policies.system import Site
+
+T = TypeVar("T")
+
+SPIN_SECONDS: Final = 5.0
+"""CPU time that an event loop may use without responding. Unlike elapsed time, it does not depend on the load."""
+_PAUSE_SECONDS: Final = 0.5
+"""Pause before the first check of an actor. Later pauses grow, because checks add to the load."""
+_MAX_PAUSE_SECONDS: Final = 5.0
+_PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
+"""Time that the followers on the actor's node have to respond."""
+_WITNESS_SECONDS: Final = 1.0
+"""Time in which a follower on another node must respond, to show that the observer is neither slow nor cut off."""
+_WITNESSES: Final = 5
+_MAX_BACKOFF: Final = 8
+_BACKOFF_SECONDS: Final = 1800.0
+"""Time without a replacement after which an actor's earlier replacements are forgotten."""
+
+
+class Failure(NamedTuple):
+    """Why an actor must be replaced. The cause is `CRASH` if the actor has no process."""
+
+    cause: Cause
+    process: Whereabouts
+
+    @property
+    def is_node_lost(self) -> bool:
+        """Whether the replacement must start on another node."""
+        return self.cause is Cause.NODE_LOST
+
+
+class FailureDetector:
+    """Watches unresponsive actors.
+
+    Args:
+        cluster: Locates actors and calls followers.
+        sites: Returns where the followers run.
+        limit_seconds: Time after which an actor that makes progress, but still does not work, has failed. Its node
+            may lack something that the actor needs.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        sites: Callable[[], Sequence[Site]],
+        limit_seconds: float = limits.START_SECONDS,
+    ) -> None:
+        self._cluster, self._sites, self._limit_seconds = cluster, sites, limit_seconds
+        self._replacements: dict[str, tuple[int, float]] = {}
+        """The backoff of each actor, and the time of its last replacement."""
+
+    async def watch(self, actor: str, works: Callable[[], Awaitable[object]]) -> Failure | None:
+        """Return how the actor has failed, or None as soon as `works` returns a true value.
+
+        `works` is called repeatedly. An `Error` from it counts as false.
+
+        Raises:
+            Unreachable: Ray's head does not respond, so no replacement could start.
+        """
+        responded = asyncio.Event()
+        recovery = asyncio.create_task(_until_true(works, responded))
+        failure = asyncio.create_task(self._wait_for_failure(actor, responded))
+        try:
+            await asyncio.wait([recovery, failure], return_when=asyncio.FIRST_COMPLETED)
+            return recovery.result() if recovery.done() else failure.result()
+        finally:
+            await _cancel((recovery, failure))
+
+    def backoff(self, actor: str) -> int:
+        """Return the factor by which recent replacements lengthen an actor's time limits."""
+        factor, replaced_at = self._replacements.get(actor, (1, 0.0))
+        return factor if boottime() - replaced_at < _BACKOFF_SECONDS else 1
+
+    def replaced(self, actor: str) -> None:
+        """Give the successor twice as much time, because the actor may only have been slow."""
+        self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
+        self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
+
+    async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> Failure:
+        watched, since, silent_at_cpu = None, boottime(), math.inf
+        while True:
+            await asyncio.sleep(min(_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
+            process, backoff = await self._cluster.whereabouts(actor), self.backoff(actor)
+            if process == Whereabouts():
+                return Failure(Cause.CRASH, process)
+            if process != watched:  # it has started, or has been restarted
+                watched, since, silent_at_cpu = process, boottime(), math.inf
+            progress, is_node_lost = await self._probe(process)
+            seconds = limits.PROCESS_START_SECONDS if process.starting else self._limit_seconds
+            is_hung = boottime() - since >= seconds * backoff
+            if progress is not None:
+                silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
+                responded.clear()
+                is_hung |= progress.is_still or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
+            if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
+                return Failure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
+
+    async def _probe(self, process: Whereabouts) -> tuple[Progress | None, bool]:
+        """Return the process's progress, or None, and whether its node is silent while another responds."""
+        sites = self._sites()
+        local = [site.follower for site in sites if site.node == process.node]
+        if not local:
+            return None, False
+        if len(local) == len(sites):  # with one node, any follower will do, and its silence proves nothing
+            local = [local[int(machine.here.random() * len(local))]]
+        others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
+
+        async def observe(name: str) -> Progress:
+            follower = self._cluster.actor(Follower, name, seconds=_PROBE_SECONDS)
+            if process.starting:
+                await follower.up()
+                return Progress(is_still=False)
+            return await follower.observe(process.pid)
+
+        async def witness(name: str) -> bool:
+            await self._cluster.actor(Follower, name, seconds=_WITNESS_SECONDS).up()
+            return True
+
+        progress, has_witness = await asyncio.gather(
+            _first_response(map(observe, local)), _first_response(map(witness, others[:_WITNESSES]))
+        )
+        return progress, progress is None and has_witness is not None
+
+
+async def _until_true(check: Callable[[], Awaitable[object]], responded: asyncio.Event) -> None:
+    while True:
+        with contextlib.suppress(Error):
+            if await check():
+                return
+            responded.set()
+        await asyncio.sleep(_PAUSE_SECONDS)
+
+
+async def _first_response(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
+    """Return the result of the first call that succeeds, or None if all raise an `Error`."""
+    tasks = [asyncio.create_task(call) for call in calls]
+    try:
+        while pending := [task for task in tasks if not task.done()]:
+            await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                if task.done() and not isinstance(task.exception(), Error):
+                    return task.result()
+        return None
+    finally:
+        await _cancel(tasks)
+
+
+async def _cancel(tasks: Sequence[asyncio.Task[object]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,245 @@
+"""Recovers databases that have lost their quorum, from cold storage (docs/operations/recovery.md).
+
+This applies to all databases of a lost system, or to one database of a running system. One transaction removes a
+database's members and records its *recovery point*: the last entry in cold storage. The recovery report shows that
+point, and the new log continues from it (`cold.rebuild`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+
+import msgspec
+
+from raylite.actors.cold.archive import Archive, without_prefix
+from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.names import folder
+from raylite.actors.cold.rebuild import Rescue, begin_again, rebuilt_of
+from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.uploader import until_set_back
+from raylite.actors.core import messages as m
+from raylite.actors.platform.machine import boottime, token_hex
+from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.policies import limits
+from raylite.policies.bookmark import origin
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Corrupt, Error, NotAllowed
+from raylite.policies.quorum import Member, Members, is_quorum
+from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
+from raylite.policies.system import REGISTRY_DATABASE, Settings
+
+Ask = Callable[[str, m.Inspect | m.Check | m.Read], Awaitable[object]]
+"""Returns the named follower's response, or raises an `Error`."""
+
+
+class RemainingLogs(msgspec.Struct, frozen=True):
+    """The remaining logs of a database, by follower. `longest` names the follower with the longest log, or is ""."""
+
+    members: Members
+    logs: dict[str, m.Holding]
+    longest: str
+
+
+_UNKNOWN = Rebuilt("", 0, problem="cold storage has not been read yet")
+
+
+def _retry_problem(error: Error) -> str:
+    """Return the status problem of a recovery that is retried after this error."""
+    return f"recovery from cold storage failed and will be retried: {error.summary}"
+
+
+class Rebuilding:
+    """The registry's part in a recovery.
+
+    `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.
+
+    Attributes:
+        problem: Why the recovery of the system is waiting, or "".
+    """
+
+    def __init__(
+        self, catalogue: Catalogue, settings: Settings, registry_id: str, rebuilt: Rebuilt | None, ask: Ask
+    ) -> None:
+        self._catalogue, self._settings, self._ask = catalogue, settings, ask
+        self._registry_id, self._rebuilt = registry_id, rebuilt
+        self.problem = ""
+        self._points: dict[str, Rebuilt] = {}
+
+    async def run(self) -> None:
+        """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
+        system_id = self._settings.system_id
+        while self._rebuilt is not None and not await self._catalogue.was_rebuilt_for(system_id):
+            try:
+                await self._record_points(system_id)
+            except Error as error:  # even for denied access, because the registry cannot open without it
+                self.problem = _retry_problem(error)
+                await asyncio.sleep(limits.COLD_RETRY_SECONDS)
+        self.problem = ""
+
+    async def _record_points(self, system_id: str) -> None:
+        """Make one attempt. Results are kept for the next, because each database takes about a second."""
+        entries, room = await self._catalogue.all(), asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+
+        async def look(entry: DatabaseEntry) -> None:
+            async with room:
+                if self._points.get(entry.database_id, _UNKNOWN).problem:
+                    try:
+                        self._points[entry.database_id] = await asyncio.to_thread(
+                            self._recovery_point_or_problem, entry
+                        )
+                    except Error as error:
+                        self.problem = _retry_problem(error)  # now, because the other reads may take long
+                        raise
+
+        for failed in await asyncio.gather(*map(look, entries), return_exceptions=True):
+            if failed is not None:
+                raise failed
+        await self._catalogue.rebuild(system_id, self._points)
+
+    async def decide(self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]) -> Rebuilt:
+        """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
+
+        Entries of the longest remaining log that cold storage lacks are rescued first. They may have been acknowledged.
+        """
+        if not self._settings.cold:
+            raise NotAllowed(
+                f"recovering database {entry.name!r} without cold storage",
+                "Recovery rebuilds a database from cold storage, which is turned off for this system.",
+            )
+        left = await self.look(entry, present, gone)
+        if left.longest:
+            if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
+                await self._drop_stale_rescue(entry.database_id, left.logs[left.longest])
+            await self._rescue(entry.database_id, left.longest, left.logs[left.longest].incarnation)
+        found = await asyncio.to_thread(self._recovery_point, entry)
+        held = (Member(one, log.incarnation) for one, log in left.logs.items())
+        noted = entry.members.everyone if entry.members else ()
+        return msgspec.structs.replace(found, former=tuple(sorted({*left.members.everyone, *noted, *held})))
+
+    async def look(
+        self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
+    ) -> RemainingLogs:
+        """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
+        noted = entry.members.everyone if entry.members else ()
+        asked = sorted({*present, *(one.follower for one in noted)}.difference(gone))
+        requests = (self._ask(one, m.Inspect(entry.database_id)) for one in asked)
+        answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
+        logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.Holding)}
+        longest = max(logs, key=lambda one: (logs[one].tail.epoch, logs[one].tail.sequence), default="")
+        members = logs[longest].members if longest else entry.members
+        if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be repaired by now
+            return RemainingLogs(Members(()), logs, longest)
+        if members is None:
+            raise NotAllowed(
+                f"recovering database {entry.name!r} before it has followers",
+                "The database needs no recovery. raylite assigns its followers at the next query.",
+            )
+        await self._check_lost(entry, members, gone)
+        return RemainingLogs(members, logs, longest)
+
+    async def _check_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
+        """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
+
+        The followers of a new database hold it before they know its members. The members in the catalogue are checked
+        too, because `members` may come from the log of a follower that was replaced.
+        """
+        noted = entry.members.everyone if entry.members else ()
+        asked = [one for one in dict.fromkeys((*noted, *members.everyone)) if one.follower not in gone]
+        requests = (
+            self._ask(one.follower, m.Check("", ((entry.database_id, one.incarnation),))) for one in asked
+        )
+        answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
+        holding = [one for one in members.everyone if answers.get(one) == m.Lacking("", ())]
+        silent = dict.fromkeys(one.follower for one in asked if isinstance(answers[one], BaseException))
+        if is_quorum(members, holding):
+            raise NotAllowed(
+                f"recovering database {entry.name!r} while it has a quorum",
+                f"{len(holding)} of its followers hold its log, so the database needs no recovery.",
+            )
+        if silent:
+            names = ",".join(silent)
+            raise NotAllowed(
+                f"recovering database {entry.name!r} while some of its followers do not respond ({names})",
+                "Those followers may hold acknowledged writes, so restart their nodes if you can. "
+                f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
+            )
+
+    async def _drop_stale_rescue(self, database_id: str, log: m.Holding) -> None:
+        """Drop the entries that a failed attempt rescued if this log is longer. The database has advanced since."""
+
+        def drop() -> None:
+            rescue = Rescue(self._open_archive(database_id).store, database_id)
+            if rescue.reach < (log.tail.epoch, log.tail.sequence):
+                rescue.drop()
+
+        await asyncio.to_thread(drop)
+
+    async def _rescue(self, database_id: str, follower: str, incarnation: str) -> None:
+        archive = self._archive_with_rescue(database_id)
+        held = await asyncio.to_thread(archive.held)
+        if held is None:
+            await asyncio.to_thread(archive.found, Run(token_hex(8), boottime))
+        after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
+        while True:
+            found = await self._ask(follower, m.Read(database_id, incarnation, after, limits.READ_BYTES))
+            if not isinstance(found, m.Pieces) or not found.pieces:
+                return
+            pieces = until_set_back(found.pieces, last_us)
+            segment = await asyncio.to_thread(archive.upload, after, pieces)
+            after, last_us = segment.last, segment.last_us
+
+    def _recovery_point_or_problem(self, entry: DatabaseEntry) -> Rebuilt:
+        try:
+            return self._recovery_point(entry)
+        except Corrupt as error:
+            return Rebuilt("", 0, problem=error.summary)
+
+    def _recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
+        """As `rebuilt_of`. Also raise `Corrupt` for a fork without an archive, which precedes its catalogue entry."""
+        found = rebuilt_of(self._archive_with_rescue(entry.database_id))
+        if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
+            raise Corrupt(
+                "cold storage",
+                folder(entry.database_id),
+                "the database is a fork, and all of its objects are missing",
+            )
+        return found
+
+    async def begin(self, entry: DatabaseEntry) -> None:
+        """Write the base of a recovered database's new log to cold storage. Call this before it gets members.
+
+        Raises:
+            Corrupt: The database cannot be rebuilt.
+        """
+        if entry.rebuilt is None:
+            return
+        if entry.rebuilt.problem:
+            raise Corrupt(
+                "cold storage",
+                f"database {entry.name!r}",
+                f"the database could not be rebuilt: {without_prefix(entry.rebuilt.problem).removesuffix('.')}",
+                f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
+            )
+        await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)
+
+    def _begin(self, database_id: str, rebuilt: Rebuilt) -> None:
+        archive = self._open_archive(database_id)
+        Rescue(archive.store, database_id).keep()
+        begin_again(archive, rebuilt, Run(token_hex(8), boottime))
+
+    def _archive_with_rescue(self, database_id: str) -> Archive:
+        """Return a database's archive, including the rescued entries."""
+        return Archive(Rescue(self._open_archive(database_id).store, database_id), database_id)
+
+    def _open_archive(self, database_id: str) -> Archive:
+        return open_archive(self._settings.cold, self._settings.system_id, database_id)
+
+    async def report(self) -> Recovery:
+        """Return the recovered databases with their recovery points."""
+        entries, deleted = await self._catalogue.all(), await self._catalogue.deleted()
+        ids = [self._registry_id, *(one.database_id for one in entries)]
+        known = (*ids, *deleted)
+        own = self._rebuilt and RebuiltDatabase(REGISTRY_DATABASE, self._registry_id, self._rebuilt)
+        found = [RebuiltDatabase(one.name, one.database_id, one.rebuilt) for one in entries if one.rebuilt]
+        return Recovery((own, *found) if own else tuple(found), known)

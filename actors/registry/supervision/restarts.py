@@ -1,0 +1,27 @@
+"""Reports the restart of an actor to the log, and to the history that `raylite status` shows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.platform import log
+from raylite.actors.platform.machine import wall
+from raylite.policies.hosting import is_copy
+from raylite.policies.restarts import Cause, Restart
+from raylite.policies.system import database_of
+
+_DETAIL_CHARACTERS: Final = 2000
+"""Ray's report of a memory shortage lists the node's largest processes, and can be several pages long."""
+
+listeners: Final[set[Callable[[Restart], None]]] = set()
+"""Called with each restart, and must not block. A process of a Ray cluster adds the cluster's history here."""
+
+
+def report(actor: str, cause: Cause, detail: str = "") -> None:
+    """Report that an actor's process has ended, and that another takes its place. Never blocks."""
+    text = f"{actor}: {cause}" + (f": {detail[:_DETAIL_CHARACTERS]}" if detail else "")
+    database = database_of(actor) if is_copy(actor) else ""
+    log.note(log.Event("restart", text, actor.partition(":")[0], database=database))
+    for listener in listeners:
+        listener(Restart(actor, cause, wall()))

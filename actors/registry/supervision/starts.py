@@ -1,0 +1,85 @@
+"""Limits the processes of dedicated actors that start at a time.
+
+A start takes a second or more of CPU time. Many at once would take the time that followers and primaries need to keep
+their leases, and would delay the one that a caller waits for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.service.service import Hold, Service
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.system import database_of, primary_name
+
+STARTS_PER_NODE: Final = 2
+"""Concurrent starts for each node. A node with more CPUs adds one start for each CPU."""
+
+
+class StartQueue:
+    """Gives actors their turns to start. Primaries go first, because callers wait for them.
+
+    A primary waits only for other primaries. A replica waits for all starts, and for its own primary to open.
+
+    Args:
+        cluster: Calls the actors.
+        retry: Called with the name of a database when one of its actors may take its turn.
+        hold: Starts a background task.
+    """
+
+    def __init__(self, cluster: Cluster, retry: Callable[[str], None], hold: Hold) -> None:
+        self._cluster, self._retry, self._hold = cluster, retry, hold
+        self._width = 1
+        self._waiting: dict[str, None] = {}
+        self._starting: dict[str, object] = {}
+
+    def take_turn(self, actor: str, width: int) -> bool:
+        """Return whether the actor may start now, if `width` starts may run at a time. Otherwise queue the actor.
+
+        After True, call `started` or `remove`.
+        """
+        self._width, self._waiting[actor] = width, None
+        if actor not in self._next():
+            return False
+        del self._waiting[actor]
+        self._starting[actor] = object()
+        return True
+
+    def started(self, actor: str) -> None:
+        """End the actor's turn once it is up."""
+        turn = self._starting[actor]
+
+        async def wait() -> None:
+            with contextlib.suppress(Error):
+                await self._cluster.actor(Service, actor, seconds=limits.PROCESS_START_SECONDS).up()
+            if self._starting.get(actor) is turn:
+                self.remove(actor)
+
+        self._hold(wait())
+
+    def remove(self, actor: str) -> None:
+        """Take an actor out of the queue, or end its turn."""
+        self._waiting.pop(actor, None)
+        self._starting.pop(actor, None)
+        for one in self._next():
+            self._retry(database_of(one))
+
+    def _next(self) -> list[str]:
+        """Return the waiting actors whose turn has come."""
+        free = self._width - sum(map(_is_primary, self._starting))
+        primaries = [one for one in self._waiting if _is_primary(one)]
+        replicas = [
+            one
+            for one in self._waiting
+            if not _is_primary(one) and primary_name(database_of(one)) not in self._starting
+        ]
+        spare = self._width - len(self._starting) - len(primaries)
+        return primaries[: max(0, free)] + replicas[: max(0, spare)]
+
+
+def _is_primary(actor: str) -> bool:
+    return actor == primary_name(database_of(actor))

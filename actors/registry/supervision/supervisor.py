@@ -1,0 +1,174 @@
+"""Replaces dedicated actors whose failure Ray does not detect, because they hang or their node is cut off.
+
+Safety does not depend on this module, because epochs fence a process that returns. Its job is to leave working actors
+alone, and to keep two concurrent reports from killing each other's replacement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+
+from raylite.actors.core import messages as m
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.supervision import restarts
+from raylite.actors.registry.supervision.liveness import Failure, FailureDetector
+from raylite.actors.service.service import Service
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.errors import Error
+from raylite.policies.quorum import Member, Members, may_agree
+from raylite.policies.restarts import Cause
+from raylite.policies.status import BLOCKED
+from raylite.policies.system import REGISTRY, PrimaryConfig, primary_name, replica_name
+
+ConfigOf = Callable[[DatabaseEntry], PrimaryConfig]
+Inspect = Callable[[str, Member], Awaitable[object]]
+"""Returns the state of a member's log, given the database's id."""
+AskMember = Callable[[Member], Awaitable[object]]
+"""Returns the state of a member's log, or raises an `Error`."""
+Unchanged = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
+"""See `Databases.unchanged`."""
+Found = Callable[[DatabaseEntry], Awaitable[None]]
+"""See `Enlistment.found`."""
+Start = Callable[[str, bool], Awaitable[None]]
+
+PROBE_SECONDS = 2.0
+"""Time that a follower has to answer a probe. It does not depend on the length of a lease."""
+_OPEN, _OVER = "open", "over"
+
+
+class Supervision:
+    """Handles one report for each actor at a time, however many arrive. `FailureDetector` decides what has failed.
+
+    If the actor's node does not respond, the replacement starts on any other node. Otherwise it starts on another node
+    of the same region, if there is one. A report can be stale, so the actors of a database that has since taken the
+    same name are never touched.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        config_of: ConfigOf,
+        inspect: Inspect,
+        detector: FailureDetector,
+        unchanged: Unchanged,
+        found: Found,
+        config: Config = DEFAULT_CONFIG,
+    ) -> None:
+        self._cluster, self._config_of, self._lease_seconds = cluster, config_of, config.lease_seconds
+        self._inspect, self._detector, self._unchanged, self._found = inspect, detector, unchanged, found
+        self._watched: set[str] = set()
+
+    async def primary_missed(self, entry: DatabaseEntry) -> bool:
+        """Replace a database's primary if it has failed and has no lease. Return whether it was replaced.
+
+        Raises:
+            DatabaseNotFound: The database has been deleted.
+        """
+        config = None if entry.members is None else self._config_of(entry)
+        return config is not None and await self._supervise(
+            entry,
+            primary_name(entry.name),
+            lambda: self._primary_failure(entry, config.members),
+            lambda avoid, strictly: self._cluster.start_primary(config, avoid, strictly=strictly),
+        )
+
+    async def replica_lost(self, entry: DatabaseEntry, region: str) -> bool:
+        """Replace a replica if it has failed, and return whether it was replaced. Raises `DatabaseNotFound`."""
+        actor = replica_name(entry.name, region)
+        return await self._supervise(
+            entry,
+            actor,
+            lambda: self._detector.watch(actor, self._cluster.actor(Service, actor).status),
+            lambda avoid, strictly: self._cluster.start_replica(entry, region, avoid, strictly=strictly),
+        )
+
+    async def _supervise(
+        self,
+        entry: DatabaseEntry,
+        actor: str,
+        diagnose: Callable[[], Awaitable[Failure | None]],
+        start: Start,
+    ) -> bool:
+        if actor in self._watched:
+            return False
+        self._watched.add(actor)
+        try:
+            if (failure := await diagnose()) is None:
+                return False
+            async with self._unchanged(entry) as found:
+                # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
+                if found.copies.get(actor) != "" or found.asleep:
+                    return False
+                if (await self._cluster.whereabouts(actor)).pid != failure.process.pid:
+                    return False
+                await self._cluster.kill(actor)
+                detail = "the actor had no process" if failure.cause is Cause.CRASH else ""
+                restarts.report(actor, failure.cause, detail)
+                self._detector.replaced(actor)
+                await start(failure.process.node, failure.is_node_lost)
+            return True
+        finally:
+            self._watched.remove(actor)
+
+    async def _primary_failure(self, entry: DatabaseEntry, members: Members) -> Failure | None:
+        actor, state = primary_name(entry.name), ""
+
+        async def has_no_lease() -> bool:
+            return await lease_is_over(
+                members, lambda one: self._inspect(entry.database_id, one), PROBE_SECONDS
+            )
+
+        async def has_opened() -> bool:
+            # A blocked primary has no time limit. Its node may hold the only evidence of a missing write, and a primary
+            # on another node would open the database without that write.
+            nonlocal state
+            state = (await self._cluster.actor(Service, actor).status()).state
+            return state in (_OPEN, _OVER, BLOCKED)
+
+        with contextlib.suppress(Error):  # a follower without the log cannot vote
+            await self._found(entry)
+        if not await has_no_lease():
+            return None
+        failure = await self._detector.watch(actor, has_opened)
+        if state == _OVER or (state == _OPEN and len(await self._cluster.nodes()) > 1):
+            # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
+            failure = Failure(Cause.HUNG, await self._cluster.whereabouts(actor))
+            await asyncio.sleep(self._lease_seconds * self._detector.backoff(actor))
+        return failure if failure and await has_no_lease() else None
+
+
+async def registry_failure(
+    detector: FailureDetector, responds: Callable[[], Awaitable[object]], members: Members, inspect: AskMember
+) -> Failure | None:
+    """Return how the registry has failed, if it has a process and certainly has no lease."""
+    failure = await detector.watch(REGISTRY, responds)
+    if failure is None or failure.cause is Cause.CRASH:  # its next caller starts it
+        return None
+    return failure if await lease_is_over(members, inspect, PROBE_SECONDS) else None
+
+
+async def lease_is_over(members: Members, inspect: AskMember, seconds: float) -> bool:
+    """Return whether it is certain that no quorum grants a lease. An unresponsive follower may grant one."""
+    free: list[Member] = []
+
+    async def ask(member: Member) -> None:
+        with contextlib.suppress(Error):
+            if _grants_no_lease(await inspect(member)):
+                free.append(member)
+            if not may_agree(members, free):
+                for task in tasks:
+                    task.cancel()
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
+            tasks = [group.create_task(ask(member)) for member in members.everyone]
+    return not may_agree(members, free)
+
+
+def _grants_no_lease(answer: object) -> bool:
+    """Return whether the follower's lease has expired, or the follower lacks the database."""
+    return isinstance(answer, m.Unknown) or (isinstance(answer, m.Holding) and answer.lease_seconds <= 0)

@@ -1,0 +1,237 @@
+"""Finds out, on behalf of all clients, which copies are alive and how far each replica lags.
+
+A dedicated actor is asked for its status. Guests are never asked: their host reports the bookmarks that have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from raylite.actors.ports.cluster import Statuses
+from raylite.policies import limits
+from raylite.policies.catalogue import Placement, RouteEntry
+from raylite.policies.errors import Error
+from raylite.policies.freshness import Health, Trail
+from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.routes import assumed_health, copies_of
+
+NEW_REPLICA_SECONDS: Final = 0.1
+"""Pause before a host is asked about a new replica, which gets no reads until then. Later pauses double."""
+
+
+@dataclass(slots=True)
+class _Database:
+    route: RouteEntry
+    trail: Trail
+
+
+@dataclass(slots=True)
+class _Host:
+    """What is known about one host.
+
+    Attributes:
+        guests: The database of each guest that has a route.
+        bookmarks: The last reported bookmark of each guest that serves.
+        unsettled: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
+        has_new_replica: Ends the pause between two rounds early.
+    """
+
+    guests: dict[str, _Database] = field(default_factory=dict)
+    bookmarks: dict[str, str] = field(default_factory=dict)
+    unsettled: dict[str, None] = field(default_factory=dict)
+    has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
+    source: str = ""
+    version: int = 0
+
+
+class HealthWatch:
+    """Polls hosts and dedicated actors. A round of a host costs time only for its changed and lagging guests.
+
+    Args:
+        statuses: The cluster.
+        notify: Called with the names of the databases whose health has changed.
+        notify_hosts: Called when `silent_hosts` has changed.
+
+    Attributes:
+        health: The health of copies by actor name. A copy that is missing has its `assumed_health`.
+        silent_hosts: The hosts that did not respond in their last round.
+    """
+
+    def __init__(
+        self, statuses: Statuses, notify: Callable[[Collection[str]], None], notify_hosts: Callable[[], None]
+    ) -> None:
+        self._statuses, self._notify, self._notify_hosts = statuses, notify, notify_hosts
+        self._databases: dict[str, _Database] = {}
+        self._dedicated: dict[str, _Database] = {}
+        self._hosts: dict[str, _Host] = {}
+        self._unwatched: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
+        self._silences: dict[str, int] = {}
+        self.health: dict[str, Health] = {}
+        self.silent_hosts: frozenset[str] = frozenset()
+
+    def follow(self, route: RouteEntry) -> None:
+        """Watch a database's new route. The copies that have not moved keep their health."""
+        before = self._databases.get(route.name)
+        if before is not None and before.route.database_id != route.database_id:
+            before = None
+        kept = copies_of(before.route) if before else ()
+        self.forget(route.name, keep=[copy for copy in copies_of(route) if copy in kept])
+        database = self._databases[route.name] = _Database(route, before.trail if before else Trail())
+        for copy in copies_of(route):
+            if not copy.host:
+                self._dedicated[route.name] = database
+                continue
+            if copy.host not in self._hosts:
+                self._hosts[copy.host] = _Host()
+                self._unwatched.put_nowait(copy.host)
+            host = self._hosts[copy.host]
+            host.guests[copy.actor], host.unsettled[copy.actor] = database, None
+            if copy != route.primary and copy not in kept:
+                host.has_new_replica.set()
+
+    def forget(self, name: str, keep: Collection[Placement] = ()) -> None:
+        """Stop watching a database. Discard the health of its copies, except for those in `keep`."""
+        database = self._databases.pop(name, None)
+        self._dedicated.pop(name, None)
+        for copy in copies_of(database.route) if database else ():
+            if copy.host:
+                self._hosts[copy.host].guests.pop(copy.actor, None)
+                self._hosts[copy.host].unsettled.pop(copy.actor, None)
+            if copy not in keep:
+                self.health.pop(copy.actor, None)
+                self._silences.pop(copy.actor, None)
+
+    async def run(self) -> None:
+        """Poll until cancelled. Each host has its own task, so that a silent one delays no other."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_dedicated())
+            while True:
+                group.create_task(self._watch_host(await self._unwatched.get()))
+
+    # Hosts
+
+    async def _watch_host(self, name: str) -> None:
+        host, pause = self._hosts[name], limits.HEALTH_SECONDS
+        while host.guests:
+            if host.has_new_replica.is_set():
+                await asyncio.sleep(pause := NEW_REPLICA_SECONDS)
+                host.has_new_replica.clear()
+            try:
+                report = await self._statuses.bookmarks(name, host.source, host.version)
+            except Error:
+                self._set_silent(name, silent=True)
+            else:
+                self._apply(host, report)
+                self._set_silent(name, silent=False)
+            pause = min(2 * pause, limits.HEALTH_SECONDS)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await host.has_new_replica.wait()
+        del self._hosts[name]
+        self._set_silent(name, silent=False)
+
+    def _set_silent(self, host: str, *, silent: bool) -> None:
+        if silent != (host in self.silent_hosts):
+            self.silent_hosts ^= {host}
+            self._notify_hosts()
+
+    def _apply(self, host: _Host, report: GuestBookmarks) -> None:
+        if (report.source, report.version) != (host.source, host.version + 1):  # it lists every guest
+            host.bookmarks.clear()
+            host.unsettled = dict.fromkeys(host.guests)
+        host.source, host.version = report.source, report.version
+        for actor, bookmark in report.bookmarks.items():
+            if bookmark:
+                host.bookmarks[actor] = bookmark
+            else:
+                host.bookmarks.pop(actor, None)
+        due, host.unsettled = host.unsettled | dict.fromkeys(report.bookmarks), {}
+        now = asyncio.get_running_loop().time()
+        for actor in due:
+            database = host.guests.get(actor)
+            if database is None or not database.route.replicas:  # with one copy, clients have no choice
+                continue
+            bookmark = host.bookmarks.get(actor, "")
+            if actor == database.route.primary.actor:
+                self._saw_primary(database, bookmark, now)
+                self._record(database, actor, Health(bool(bookmark), 0.0))
+            elif not bookmark:
+                self._record(database, actor, Health(alive=False))
+            else:
+                self._record(database, actor, Health(True, database.trail.lag_ms(bookmark, now)))
+                if database.trail.is_beyond(bookmark):
+                    host.unsettled[actor] = None
+
+    def _saw_primary(self, database: _Database, bookmark: str, now: float) -> None:
+        """Note the primary's bookmark. A hosted replica that stops following reports nothing, so mark it here."""
+        if bookmark:
+            database.trail.saw(bookmark, now)
+            for replica in database.route.replicas:
+                if replica.host:
+                    self._hosts[replica.host].unsettled[replica.actor] = None
+
+    def _record(self, database: _Database, actor: str, health: Health) -> None:
+        route = database.route
+        copy = next(one for one in copies_of(route) if one.actor == actor)
+        if health != self.health.get(actor, assumed_health(route, copy)):
+            self.health[actor] = health
+            self._notify((route.name,))
+
+    # Dedicated actors
+
+    async def _watch_dedicated(self) -> None:
+        while True:
+            await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_SECONDS))
+
+    async def _poll_all_dedicated(self) -> None:
+        room = asyncio.Semaphore(limits.HEALTH_ASKED_AT_ONCE)
+        async with asyncio.TaskGroup() as group:
+            for name in [*self._dedicated]:
+                await room.acquire()
+                group.create_task(self._poll_dedicated(name)).add_done_callback(lambda _: room.release())
+                database = self._dedicated.get(name)
+                copies = len(copies_of(database.route)) if database else 0
+                await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)
+
+    async def _poll_dedicated(self, name: str) -> None:
+        """Ask the primary first, so that a replica that is not behind shows at least the primary's bookmark."""
+        if name not in self._dedicated:
+            return
+        route, loop = self._dedicated[name].route, asyncio.get_running_loop()
+        if not route.primary.host:
+            bookmark = await self._bookmark(route.primary.actor)
+            if (database := self._current(route, route.primary)) is not None:
+                self._saw_primary(database, bookmark or "", loop.time())
+                self._record(database, route.primary.actor, Health(bookmark is not None, 0.0))
+        await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
+
+    async def _poll_replica(self, route: RouteEntry, replica: Placement) -> None:
+        actor, bookmark = replica.actor, await self._bookmark(replica.actor)
+        if (database := self._current(route, replica)) is None:
+            return
+        silences = self._silences.pop(actor, 0) + 1
+        if bookmark is not None:
+            lag_ms = database.trail.lag_ms(bookmark, asyncio.get_running_loop().time())
+            self._record(database, actor, Health(True, lag_ms))
+            return
+        self._record(database, actor, Health(alive=False))
+        if silences < limits.HEALTH_SILENCES:
+            self._silences[actor] = silences
+        else:  # followers and clients report a silent primary, but only this watch notices a silent replica
+            await self._statuses.report_lost(actor)
+
+    def _current(self, route: RouteEntry, copy: Placement) -> _Database | None:
+        """Return the route's database, or None if the copy was moved or removed while it was being asked."""
+        found = self._databases.get(route.name)
+        is_same = found and found.route.database_id == route.database_id and copy in copies_of(found.route)
+        return found if is_same else None
+
+    async def _bookmark(self, actor: str) -> str | None:
+        try:
+            return (await self._statuses.status(actor)).bookmark
+        except Error:
+            return None

@@ -1,0 +1,113 @@
+"""The routing actor, which passes the registry's routes and the health of each copy on to clients.
+
+It is on no query's path. A client subscribes to the databases that it uses, and long-polls for their changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+
+from raylite.actors.ports.cluster import Statuses
+from raylite.actors.routing.health import HealthWatch
+from raylite.actors.routing.subscriptions import Subscriptions
+from raylite.actors.stream.hello import Endpoint
+from raylite.policies.catalogue import RouteEntry, RoutingTable
+from raylite.policies.routes import RouteChanges, copies_of
+
+
+class Routing:
+    """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
+
+    def __init__(self, statuses: Statuses) -> None:
+        self._statuses = statuses
+        self._routes: dict[str, RouteEntry] = {}
+        self._version, self._policy = 0, b""
+        self._subscriptions = Subscriptions()
+        self._health = HealthWatch(statuses, self._subscriptions.notify, self._subscriptions.notify_all)
+        loop = asyncio.get_running_loop()
+        self._loading, self._watch = (
+            loop.create_task(self._load_policy()),
+            loop.create_task(self._health.run()),
+        )
+        for task in (self._loading, self._watch):
+            task.add_done_callback(self._crash_on_error)
+
+    def __repr__(self) -> str:
+        return "routing"
+
+    async def publish(self, table: RoutingTable) -> None:
+        """Apply a table from the registry. Ignore an older table, and a change to a version that is not current."""
+        if table.version <= self._version or table.since not in (0, self._version):
+            return
+        if not self._version:
+            self._subscriptions.notify_all(routes=True)
+        self._version = table.version
+        gone = table.gone if table.since else [name for name in self._routes if name not in table.routes]
+        changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
+        for name in changed:
+            self._routes[name] = table.routes[name]
+            self._health.follow(table.routes[name])
+        removed = [name for name in gone if self._routes.pop(name, None) is not None]
+        for name in removed:
+            self._health.forget(name)
+        self._subscriptions.notify((*changed, *removed))
+
+    async def published(self) -> int:
+        """Return the version of the registry's last table, or 0 before the first."""
+        return self._version
+
+    async def set_policy(self, policy: bytes) -> None:
+        """Store a pickled routing policy and send it to every client. b"" selects the default."""
+        await asyncio.shield(self._loading)
+        await self._statuses.keep_policy(policy)
+        self._policy = policy
+        self._subscriptions.notify_all(policy=True)
+
+    async def replace_registry(self, node: str) -> None:
+        """Move the registry off a draining node. An actor cannot start a successor that has its own name."""
+        await self._statuses.replace_registry(node)
+
+    async def pid(self) -> int:
+        """Return the id of the actor's process."""
+        return os.getpid()
+
+    async def endpoint_of(self, actor: str) -> Endpoint:
+        """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
+        return await self._statuses.ask_endpoint(actor)
+
+    async def subscribe(
+        self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
+    ) -> None:
+        """Change the databases of a subscription. Its poll then returns the state of those that were added."""
+        self._subscriptions.change(subscription, sequence, add, remove)
+
+    async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
+        """Return what changed after the response with this version, waiting for at most `WATCH_SECONDS`.
+
+        An unknown subscription is replaced by an empty one, and the response is immediate.
+        """
+        await asyncio.shield(self._loading)
+        found = self._subscriptions.polled(subscription)
+        await found.wait(version)
+        names = found.take(version)
+        # Before the first table, a missing route says nothing about the database.
+        routes = {name: self._routes.get(name) for name in names} if self._version else {}
+        actors = (copy.actor for route in routes.values() if route for copy in copies_of(route))
+        health = {actor: self._health.health[actor] for actor in actors if actor in self._health.health}
+        policy, found.needs_policy = self._policy if found.needs_policy else None, False
+        return RouteChanges(found.id, found.version, policy, routes, health, self._health.silent_hosts)
+
+    async def stop(self) -> None:
+        """Stop the background tasks."""
+        self._watch.cancel()
+        self._loading.cancel()
+        await asyncio.gather(self._watch, self._loading, return_exceptions=True)
+
+    async def _load_policy(self) -> None:
+        self._policy = await self._statuses.kept_policy()
+
+    def _crash_on_error(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._statuses.crash(error)

@@ -1,0 +1,115 @@
+"""Tracks which databases each client uses, and which of their changes the client has not received yet."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Final
+
+from raylite.actors.platform.machine import token_hex
+from raylite.policies import limits
+from raylite.policies.routes import CLIENT_ROUTES
+
+SUBSCRIPTIONS: Final = 10_000
+"""Clients that the routing actor keeps track of. A client that was dropped subscribes again."""
+EXPIRY_SECONDS: Final = 3 * limits.WATCH_SECONDS
+"""Time without a poll after which a client counts as gone."""
+
+
+class Subscription:
+    """One client's databases. Dictionaries serve as ordered sets.
+
+    Attributes:
+        names: The databases that the client uses.
+        pending: Those of them that changed after the last response.
+        version: The number of the last response.
+        sequence: The number of the last change to `names`.
+        needs_policy: Whether the next response must carry the routing policy.
+        due: Set while there is something to send.
+    """
+
+    def __init__(self) -> None:
+        self.id = token_hex(8)
+        self.names: dict[str, None] = {}
+        self.pending: dict[str, None] = {}
+        self.version = self.sequence = 0
+        self.polled_at = 0.0
+        self.needs_policy = True
+        self.due = asyncio.Event()
+        self.due.set()
+        self._sent: dict[str, None] = {}
+
+    async def wait(self, acknowledged: int) -> None:
+        """Wait for a change, for at most `WATCH_SECONDS`. A response that was lost is due again."""
+        if acknowledged != self.version:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.WATCH_SECONDS):
+                await self.due.wait()
+
+    def take(self, acknowledged: int) -> list[str]:
+        """Begin the next response, and return the names that belong in it."""
+        if acknowledged != self.version:  # the client did not receive the last response
+            self.pending |= {name: None for name in self._sent if name in self.names}
+            self.needs_policy = True
+        self._sent, self.pending = self.pending, {}
+        self.version += 1
+        self.due.clear()
+        return [*self._sent]
+
+
+class Subscriptions:
+    """All subscriptions, indexed by database, so that a change costs nothing for clients that do not use it."""
+
+    def __init__(self) -> None:
+        self._by_id: OrderedDict[str, Subscription] = OrderedDict()
+        self._by_name: dict[str, dict[str, Subscription]] = {}
+
+    def polled(self, subscription_id: str) -> Subscription:
+        """Return the subscription with this id, or a new one. Drop those that have expired."""
+        now = asyncio.get_running_loop().time()
+        found = self._by_id.pop(subscription_id, None) or Subscription()
+        found.polled_at, self._by_id[found.id] = now, found
+        while True:
+            oldest = next(iter(self._by_id.values()))
+            if len(self._by_id) <= SUBSCRIPTIONS and now - oldest.polled_at < EXPIRY_SECONDS:
+                return found
+            self._remove(self._by_id.pop(oldest.id), [*oldest.names])
+
+    def change(self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]) -> None:
+        """Add and remove names. Ignore an unknown subscription, and a request that a later one has overtaken."""
+        found = self._by_id.get(subscription_id)
+        if found is None or sequence <= found.sequence:
+            return
+        found.sequence = sequence
+        self._remove(found, remove)
+        for name in add:
+            if name in found.names or len(found.names) < CLIENT_ROUTES:
+                found.names[name] = found.pending[name] = None
+                self._by_name.setdefault(name, {})[found.id] = found
+                found.due.set()
+
+    def notify(self, names: Iterable[str]) -> None:
+        """Wake the clients that use these databases."""
+        for name in names:
+            for one in self._by_name.get(name, {}).values():
+                one.pending[name] = None
+                one.due.set()
+
+    def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
+        """Wake every client. The arguments say what it must receive again."""
+        for one in self._by_id.values():
+            one.needs_policy |= policy
+            if routes:
+                one.pending |= one.names
+            one.due.set()
+
+    def _remove(self, subscription: Subscription, names: Iterable[str]) -> None:
+        for name in names:
+            if name in subscription.names:
+                del subscription.names[name], self._by_name[name][subscription.id]
+                subscription.pending.pop(name, None)
+                if not self._by_name[name]:
+                    del self._by_name[name]

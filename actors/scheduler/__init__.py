@@ -1,0 +1,1 @@
+"""When and where SQL runs: queues, threads, read connections and the limits that databases share."""

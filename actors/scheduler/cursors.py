@@ -1,0 +1,356 @@
+"""The server-side cursors of a primary or replica (docs/internals/architecture.md).
+
+A cursor is a result that is spooled to files, one file for each batch. Its statement never waits for the client, so
+the client's speed has no effect on read connections, checkpoints or the writer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Callable, Coroutine, Iterable
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+
+from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime, describe_cause, token_hex
+from raylite.actors.scheduler.job import wait_until
+from raylite.actors.sqlite.apsw_types import Row
+from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.storage.files import is_full
+from raylite.actors.stream.codec import to_failure
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor
+from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
+from raylite.policies.query import Mode, Query, Rows, StatementMeta
+
+_ID_BYTES: Final = 16
+_GONE: Final = "the cursor expired, or the database restarted or moved"
+
+
+class Statistics(Protocol):
+    """Counts the work of queries."""
+
+    def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+        """Add the work that a statement did beyond its first response."""
+
+
+class Cursors:
+    """The cursors of one primary or replica. All methods belong to the event loop, unless they say otherwise.
+
+    Args:
+        database: The database's name.
+        folder: Where the batches are stored. The actor's next run empties it.
+        config: The system's settings.
+        statistics: Counts the later batches.
+        damaged: Called if a statement finds the database file corrupt after its first response.
+    """
+
+    def __init__(
+        self,
+        database: str,
+        folder: Path,
+        config: Config,
+        statistics: Statistics,
+        damaged: Callable[[Corrupt], None],
+    ) -> None:
+        self.database, self.folder, self.config = database, folder, config
+        self.statistics, self.damaged = statistics, damaged
+        self.loop = asyncio.get_running_loop()
+        self._held: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
+        self._is_stopped = False
+
+    def prepare(self, query: Query) -> Cursor | None:
+        """Return a cursor if the query asks for batches. The cursor opens only if a second batch follows."""
+        if query.mode is Mode.RUN and query.statements and query.statements[0].batch_bytes > 0:
+            return Cursor(self, query)
+        return None
+
+    def any_open(self) -> bool:
+        """Return whether a client may still fetch rows."""
+        return any(not one.is_closed for one in [*self._held.values()])
+
+    @property
+    def running(self) -> list[tuple[Query, float]]:
+        """The queries that still run after their first response, each with the time of that response."""
+        return [(one.query, one.opened_at) for one in [*self._held.values()] if one.runs_after_response]
+
+    def handle(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
+        """Respond to a client's request. Raises `CursorLost` for a cursor that is not open."""
+        cursor = self._held.get(request.cursor)
+        if isinstance(request, CloseCursor):
+            if cursor is not None:
+                cursor.close()
+            return None
+        if cursor is None or cursor.is_closed:
+            raise CursorLost(self.database, _GONE)
+        cursor.renew()
+        return cursor.fetch(request.batch) if isinstance(request, FetchCursor) else None
+
+    def stop(self) -> None:
+        """Close all cursors, and open no more."""
+        self._is_stopped = True
+        for cursor in [*self._held.values()]:
+            cursor.close()
+
+    async def close(self) -> None:
+        """Stop, and wait until the statements have ended and their files are deleted. Safe to repeat."""
+        self.stop()
+        await wait_until(lambda: not self._held)
+
+    def add(self, cursor: Cursor) -> None:
+        """Count a cursor as open, or raise. The statement's thread calls this, and `remove` must follow."""
+        self._held[cursor.id] = (
+            cursor  # before the checks, so that neither `stop` nor another thread misses it
+        )
+        if self._is_stopped:
+            raise CursorLost(self.database, _GONE)
+        count = sum(not one.is_closed for one in [*self._held.values()])
+        if count > limits.CURSORS:
+            what = f"the number of open cursors of database {self.database!r}"
+            raise LimitExceeded(
+                what, count, limits.CURSORS, "cursors", "Close the cursors that are not needed."
+            )
+
+    def remove(self, cursor: Cursor) -> None:
+        """Forget a cursor whose files are deleted."""
+        del self._held[cursor.id]
+
+    def check_space(self, size_bytes: int) -> None:
+        """Raise unless another batch may be stored. The statement's thread calls this.
+
+        A database takes at most half of the free space, which leaves room for its neighbours and for the followers.
+        """
+        unread = size_bytes + sum(one.unread_bytes for one in [*self._held.values()])
+        if unread > limits.CURSOR_BYTES:
+            what = f"the unread rows in the cursors of database {self.database!r}"
+            advice = "Close the cursors that are not needed, or select fewer rows in each query."
+            raise LimitExceeded(what, unread, limits.CURSOR_BYTES, "bytes", advice)
+        self.folder.mkdir(exist_ok=True)
+        free = shutil.disk_usage(self.folder).free
+        if free < unread + limits.CURSOR_FREE_BYTES:
+            reason = f"cursors hold {unread:,} bytes of unread rows, and only {free:,} bytes are free"
+            raise StorageFull(str(self.folder), reason)
+
+
+class Cursor:
+    """One result. The statement's thread calls `fill` and the methods of `BatchSink`. The loop calls the others.
+
+    Attributes:
+        id: Identifies the cursor, or "" before it opens.
+        respond: If set, it is called on the statement's thread with the first batch, while the statement continues.
+        on_fetch: If set, it is called for each fetch.
+        opened_at: When the cursor opened.
+    """
+
+    id = ""
+    respond: Callable[[Execution], None] | None = None
+    on_fetch: Callable[[], None] | None = None
+    opened_at = 0.0
+    is_closed = False
+    _has_ended = False
+    _error: Error | None = None
+    _reported: StatementMeta | None = None
+    _timer: asyncio.TimerHandle | None = None
+    _removal: asyncio.Task[None] | None = None
+    _rows = _stored = _stored_bytes = _last_bytes = 0  # only the statement's thread changes these
+    _released = _released_bytes = _fetches = 0
+
+    def __init__(self, cursors: Cursors, query: Query) -> None:
+        self._cursors, self.query = cursors, query
+
+    @property
+    def has_started(self) -> bool:
+        """See `BatchSink`."""
+        return bool(self.id)
+
+    @property
+    def unread_bytes(self) -> int:
+        """The size of the batches that the client has not released."""
+        return self._stored_bytes - self._released_bytes
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether `respond` has taken the first batch."""
+        return self._reported is not None
+
+    @property
+    def runs_after_response(self) -> bool:
+        """Whether the statement is running although its query has its response."""
+        return self.has_responded and not self._has_ended
+
+    # The statement's thread
+
+    def fill(self, execute: Callable[[BatchSink], Execution]) -> Execution:
+        """Run the statement, and return its first batch with the cursor's id if there is more."""
+        execution = None
+        try:
+            execution = execute(self)
+        finally:
+            if self.id:
+                self._post(self._ended, execution)
+        if not self.id or execution.error is not None:
+            return execution
+        return msgspec.structs.replace(execution, cursor=self.id)
+
+    def check_space(self, size_bytes: int) -> None:
+        """See `BatchSink`."""
+        try:
+            self._cursors.check_space(size_bytes)
+        except OSError as error:
+            raise self._disk_error(error, self._cursors.folder) from error
+
+    def start(self, first: Rows) -> float | None:
+        """See `BatchSink`. After an early response, the client's timeout applies to each of its fetches instead."""
+        self._sizes: list[int] = []
+        self._changed = asyncio.Event()
+        self.id, self.opened_at = token_hex(_ID_BYTES), boottime()
+        self._cursors.add(self)
+        if self.respond is None:
+            return None
+        self.respond(Execution([first], False, cursor=self.id))
+        self._reported = first.meta
+        self._post(self.renew)
+        return self._cursors.config.max_query_seconds
+
+    def add(self, rows: list[Row], *, is_last: bool) -> None:
+        """See `BatchSink`."""
+        self.check()
+        data, path = msgspec.msgpack.encode(rows), self._path(self._stored)
+        self.check_space(len(data))
+        self._stored += 1
+        try:
+            path.write_bytes(data)
+        except OSError as error:
+            raise self._disk_error(error, path) from error
+        self._rows += len(rows)
+        self._stored_bytes += len(data)
+        if is_last:  # it is published only when the statement has ended without an error
+            self._last_bytes = len(data)
+        else:
+            self._post(self._publish, len(data))
+
+    def check(self) -> None:
+        """See `BatchSink`."""
+        if self.is_closed:
+            raise CursorLost(self._cursors.database, _GONE)
+
+    def _post(self, callback: Callable[..., None], *arguments: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._cursors.loop.call_soon_threadsafe(callback, *arguments)
+
+    # The event loop
+
+    def renew(self) -> None:
+        """Start the time until the cursor expires again."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self.is_closed:
+            self._timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
+
+    async def fetch(self, batch: int) -> CursorBatch | None:
+        """See `FetchCursor`."""
+        if self.on_fetch is not None:
+            self.on_fetch()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
+                while batch >= len(self._sizes) and not (self._has_ended or self.is_closed):
+                    self._changed.clear()
+                    await self._changed.wait()
+        self.check()
+        if self._error is not None:
+            return CursorBatch(b"", False, to_failure(self._error))
+        if batch >= len(self._sizes) and not self._has_ended:
+            return None
+        if not self._released <= batch < len(self._sizes):
+            raise CursorLost(self._cursors.database, "the client fetched a batch out of order")
+        released = range(self._released, batch)
+        self._released, self._released_bytes = (
+            batch,
+            self._released_bytes + sum(self._sizes[released.start : batch]),
+        )
+        is_last = self._has_ended and batch == len(self._sizes) - 1
+        self._fetches += 1
+        try:
+            return CursorBatch(await threads.run(self._read, batch, released), is_last)
+        except OSError as error:
+            failed = self._error or self._disk_error(error, self._path(batch))
+            return CursorBatch(b"", False, to_failure(failed))
+        finally:
+            self._fetches -= 1
+
+    def close(self) -> None:
+        """Stop the statement and delete the batches. Safe to repeat."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self.renew()
+        self._changed.set()
+        if self._has_ended:
+            self._removal = self._cursors.loop.create_task(self._remove(self._removal, forget=True))
+
+    def _publish(self, size_bytes: int) -> None:
+        self._sizes.append(size_bytes)
+        self._changed.set()
+
+    def _ended(self, execution: Execution | None) -> None:
+        cursors = self._cursors
+        if execution is not None and execution.results and execution.error is None:
+            self._publish(self._last_bytes)
+            self._count(execution.results[0])
+        else:
+            self._error = (execution and execution.error) or CursorLost(cursors.database, _GONE)
+            self.is_closed = self.is_closed or self._reported is None  # no client knows the cursor's id
+        self._has_ended = True
+        self._changed.set()
+        if self._reported is None:
+            self.renew()
+        if self.is_closed or self._error is not None:
+            self._removal = cursors.loop.create_task(self._remove(None, forget=self.is_closed))
+        if isinstance(self._error, Corrupt) and self._reported is not None:
+            cursors.damaged(self._error)
+
+    def _count(self, first: Rows) -> None:
+        final, reported = first.meta, self._reported or first.meta
+        rows_read = max(final.rows_read, len(first.rows) + self._rows) if final.rows_read else 0
+        self._cursors.statistics.count_later_batches(
+            self.query.statements[0].sql,
+            self._rows,
+            rows_read - (reported.rows_read or 0),
+            final.duration_ms - reported.duration_ms,
+        )
+
+    async def _remove(self, earlier: asyncio.Task[None] | None, *, forget: bool) -> None:
+        """Delete the batches. A cursor whose statement failed stays open without them, to report the error."""
+        if earlier is not None:
+            await earlier
+        await wait_until(lambda: not self._fetches)
+        batches, self._released = range(self._released, self._stored), self._stored
+        await threads.run(self._delete, batches)
+        self._released_bytes = self._stored_bytes
+        if forget:
+            self._cursors.remove(self)
+
+    # Files
+
+    def _path(self, batch: int) -> Path:
+        return self._cursors.folder / f"cursor-{self.id}-{batch}"
+
+    def _read(self, batch: int, released: Iterable[int]) -> bytes:
+        self._delete(released)
+        return self._path(batch).read_bytes()
+
+    def _delete(self, batches: Iterable[int]) -> None:
+        for batch in batches:
+            with contextlib.suppress(OSError):  # the actor's next run deletes what a failing disk keeps
+                self._path(batch).unlink()
+
+    def _disk_error(self, error: OSError, path: Path) -> Error:
+        if is_full(error):
+            return StorageFull(str(path), describe_cause(error, str(path)))
+        return CursorLost(self._cursors.database, f"temporary storage failed: {describe_cause(error)}")

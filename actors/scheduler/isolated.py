@@ -1,0 +1,199 @@
+"""Runs the queries of read-only clients in a child process that can be killed.
+
+SQLite checks for an interrupt only between the steps of its virtual machine. One step, such as `instr()` on very large
+strings, can take minutes, and only the end of its process stops it. That process must not be a primary or a replica.
+
+This module uses real processes and the real clock, so it cannot run in the simulator.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from raylite.actors.scheduler.isolated_protocol import HEADER, RESPONSE_DECODER, File, Request, Setup, frame
+from raylite.actors.sqlite.cancellation import cancelled_queries
+from raylite.actors.sqlite.deadline import timeout_error
+from raylite.actors.sqlite.execution import Execution
+from raylite.policies.config import Config
+from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
+from raylite.policies.query import Query
+from raylite.policies.sql.validation import check
+
+IDLE_SECONDS: Final = 60.0
+"""Time without a query after which the child exits, to free its memory."""
+_GRACE_SECONDS: Final = 0.2
+"""Time after a query's deadline for the child to report the timeout itself. Clients wait 0.5 s past the deadline."""
+_POLL_SECONDS: Final = 0.02
+"""Interval between checks for a timeout, a cancellation or an interrupt."""
+_REAP_SECONDS: Final = 1.0
+"""Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
+
+_CHILD: Final = "the process that runs read-only queries"
+_BOOTSTRAP: Final = """\
+import sys
+_, setup, directory, *sys.path = sys.argv
+package = sys.modules["raylite"] = type(sys)("raylite")
+package.__path__ = [directory]
+from raylite.actors.scheduler.isolated_child import main
+main(setup)
+"""
+"""Replaces the `raylite` package with an empty one, because its `__init__` imports Ray."""
+_PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
+
+
+class IsolatedReader:
+    """A read-only connection in a child process, which starts on demand. It runs one query at a time.
+
+    Args:
+        path: The database file. Another connection must keep it open in WAL mode. Empty if each query names a file.
+        config: The limits that apply to queries.
+        on_primary: Whether the child opens the file with `Engine.beside` rather than `Engine.reader`.
+    """
+
+    def __init__(self, path: str, config: Config, *, on_primary: bool) -> None:
+        self._path, self._config, self._on_primary = path, config, on_primary
+        self._lock = threading.Lock()
+        self._child: _Child | None = None
+        self._interrupted = self._closed = False
+
+    @property
+    def pid(self) -> int | None:
+        """The child's process id, or None if no child was started or the last one was reaped."""
+        child = self._child
+        return None if child is None else child.process.pid
+
+    def execute(
+        self, query: Query, seconds: float, counters: tuple[int, int, int], file: File | None = None
+    ) -> Execution:
+        """Run a query, and block until it ends. `seconds` includes the time to start the child.
+
+        Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
+        or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_counters`.
+
+        With `file`, the child opens that database for this query alone, and closes it before it responds.
+        """
+        seconds = min(max(0.0, seconds), self._config.max_query_seconds)
+        request = Request(query, time.monotonic() + seconds, counters, file)
+        with self._lock:
+            self._interrupted = False
+            try:
+                check(query)  # some invalid values cannot be encoded
+                return self._execute(request, seconds)
+            except Error as error:
+                return Execution([], False, error.with_traceback(None))
+
+    def interrupt(self) -> None:
+        """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
+        self._interrupted = True
+
+    def close(self) -> None:
+        """Interrupt the running query, then kill and reap the child. Any thread may call this, more than once."""
+        self._closed = True
+        with self._lock:
+            self._kill()
+
+    def _execute(self, request: Request, seconds: float) -> Execution:
+        self._check_stopped(request.query)
+        if self._child is not None and self._child.process.poll() is not None:
+            self._kill()
+        while True:
+            reused = self._child is not None
+            child = self._child = self._child or self._start()
+            try:
+                return self._exchange(child.channel, request, seconds)
+            except (OSError, EOFError):
+                self._kill()
+            except BaseException:
+                self._kill()  # its response must not be taken for that of the next query
+                raise
+            # Status 0 means that the child reached its idle timeout just as the query was sent.
+            status = child.process.returncode
+            if not reused or status != 0:
+                how = f"signal {-status}" if status and status < 0 else f"status {status}"
+                raise Unreachable(_CHILD, f"the process ended unexpectedly with {how}")
+
+    def _start(self) -> _Child:
+        setup = Setup(os.fsencode(self._path), self._config, self._on_primary, os.getpid(), IDLE_SECONDS)
+        try:
+            return _Child(setup)
+        except OSError as error:
+            raise Unreachable(_CHILD, f"the process could not be started: {error}") from error
+
+    def _exchange(self, channel: socket.socket, request: Request, seconds: float) -> Execution:
+        """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
+        kill_at = request.deadline + _GRACE_SECONDS
+
+        def check_wait() -> None:
+            self._check_stopped(request.query)
+            now = time.monotonic()
+            if now > kill_at:
+                raise timeout_error(now - request.deadline + seconds, seconds)
+
+        def receive(size: int) -> bytearray:
+            data = bytearray(size)
+            rest = memoryview(data)
+            while rest:
+                try:
+                    count = channel.recv_into(rest)
+                except TimeoutError:
+                    check_wait()
+                    continue
+                if not count:
+                    raise EOFError
+                rest = rest[count:]
+            return data
+
+        unsent = memoryview(frame(request))
+        while unsent:
+            try:
+                unsent = unsent[channel.send(unsent) :]
+            except TimeoutError:
+                check_wait()
+        (size,) = HEADER.unpack(receive(HEADER.size))
+        return RESPONSE_DECODER.decode(receive(size))
+
+    def _check_stopped(self, query: Query) -> None:
+        if self._interrupted or self._closed:
+            raise Interrupted("the query")
+        if query.number in cancelled_queries:
+            raise Cancelled("the query")
+
+    def _kill(self) -> None:
+        child, self._child = self._child, None
+        if child is not None:
+            child.kill()
+
+
+class _Child:
+    """A child process and the parent's end of its socket."""
+
+    def __init__(self, setup: Setup) -> None:
+        # The child gets this process's module path, which a Ray runtime environment may have changed. So it can skip
+        # `site` (-S), and with it any `.pth` file that imports other packages.
+        command = [sys.executable, "-S", "-c", _BOOTSTRAP, msgspec.json.encode(setup).decode()]
+        command += [_PACKAGE_DIRECTORY, *map(str, sys.path)]
+        self.channel, theirs = socket.socketpair()
+        with theirs:
+            try:
+                theirs.setblocking(True)  # whatever `socket.setdefaulttimeout` says
+                self.process = subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL)
+            except BaseException:
+                self.channel.close()
+                raise
+        self.channel.settimeout(_POLL_SECONDS)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.channel.close()
+        with suppress(subprocess.TimeoutExpired):  # `subprocess` then reaps it when it starts another process
+            self.process.wait(_REAP_SECONDS)

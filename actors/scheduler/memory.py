@@ -1,0 +1,203 @@
+"""Shares a host's SQLite heap and result memory between the queries of its guests.
+
+SQLite has one heap limit for the process, and fails whichever allocation reaches it. That can roll back a neighbour's
+transaction. SQLite also does not report which statement holds the memory. The host therefore acts before the limit:
+
+1. Above a quarter of the heap, page caches reuse their pages instead of growing.
+2. Above half, long queries take turns. Each is charged with the growth of the heap while it was not paused.
+3. Above three quarters, the query with the largest charge is stopped, and new queries wait briefly for it to end.
+
+A statement without a loop cannot be paused or stopped, so it can still reach the limit. The allocation that fails is
+then nearly always its own, because that one is large. A neighbour's query that fails instead runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator
+from typing import Final, TypeVar
+
+import apsw
+
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory
+from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import LimitExceeded, Overloaded
+
+T = TypeVar("T")
+
+ATTEMPTS: Final = 3
+"""Runs of a query that lacks memory, if other queries may be the cause."""
+RESULT_RESERVE_BYTES: Final = 64 << 20
+"""Memory for results in addition to one result of the largest permitted size."""
+_ROW_OVERHEAD_BYTES: Final = 64
+"""What Python needs for a row beyond its encoded size."""
+_SUSPECT_SHARE: Final = 32
+"""A query that is charged with less than this fraction of the heap is never stopped."""
+_ATTRIBUTION_CHECKS: Final = 3
+"""Checks under pressure before the charges of several queries are compared. The first charges them all alike."""
+_RELIEF_SECONDS: Final = 1.0
+"""Longest wait for another query to free its memory."""
+_PAUSE_SECONDS: Final = 0.002
+
+
+class Meter:
+    """One running query.
+
+    Attributes:
+        charge_bytes: The growth of the heap that is attributed to the query.
+        checks: How many checks under pressure have seen the query.
+        is_paused: Whether the query's thread is waiting for its turn.
+        is_exempt: Whether the query stays paused until the next check.
+        has_company: Whether another query ran at the same time.
+        stopped_bytes: The heap's size when the query was stopped for its charge, or 0.
+    """
+
+    def __init__(self, deadline: Deadline, results: ResultLimits) -> None:
+        self.deadline, self.results = deadline, results
+        self.start_bytes = apsw.memory_used()
+        self.charge_bytes = self.checks = self.stopped_bytes = 0
+        self.is_paused = self.is_exempt = self.has_company = False
+
+    @property
+    def result_bytes(self) -> int:
+        """The memory of the rows that the query has returned so far."""
+        return self.results.bytes + _ROW_OVERHEAD_BYTES * self.results.rows
+
+
+class HostMemory:
+    """The memory budgets of one host. `check` and `close` belong to the event loop, the rest to worker threads."""
+
+    def __init__(self, config: Config) -> None:
+        heap = config.sqlite_heap_bytes
+        self._pressure_bytes, self._stop_bytes = heap // 2, heap * 3 // 4
+        self._suspect_bytes = heap // _SUSPECT_SHARE
+        # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
+        self._result_bytes = (
+            max(config.result_bytes, limits.ROW_BYTES)
+            + _ROW_OVERHEAD_BYTES * config.result_rows
+            + RESULT_RESERVE_BYTES
+        )
+        self._meters: dict[Meter, None] = {}  # threads change it, so read it through a copy
+        self._turn: Meter | None = None
+        self._victim: Meter | None = None
+        self._relief_by = 0.0
+        self._used_bytes = self._turns = self._started = 0
+        apsw.hard_heap_limit(heap)
+        apsw.soft_heap_limit(heap // 4)
+
+    def close(self) -> None:
+        """Let page caches grow again."""
+        apsw.soft_heap_limit(0)
+
+    @contextlib.contextmanager
+    def metered(self, deadline: Deadline, results: ResultLimits) -> Generator[Meter]:
+        """Account for the work on one connection until the block exits."""
+        while self._victim is not None and boottime() < self._relief_by:
+            machine.here.sleep(_PAUSE_SECONDS)
+        meter = Meter(deadline, results)
+        meter.has_company = bool(self._meters)
+        self._started += 1
+        started, self._meters[meter] = self._started, None
+        deadline.pause = lambda: self._wait_for_turn(meter)
+        try:
+            yield meter
+        finally:
+            deadline.pause = None
+            del self._meters[meter]
+            meter.has_company = meter.has_company or self._started != started
+            if self._victim is meter:
+                self._victim = None
+
+    def should_retry(self, meter: Meter, seconds: float) -> bool:
+        """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
+        if not meter.has_company:
+            return False
+        if meter.stopped_bytes - apsw.memory_used() >= self._suspect_bytes:
+            return False  # stopping it freed the memory
+        self._wait_for_relief(seconds)
+        return True
+
+    def is_held_by_others(self, meter: Meter) -> bool:
+        """Return whether the heap is still under pressure after a failed query has freed its own memory."""
+        return meter.has_company and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
+
+    def open(self, connect: Callable[[], T]) -> T:
+        """Open a connection, and try again if a query has taken the memory for that."""
+        for _ in range(ATTEMPTS - 1):
+            try:
+                return connect()
+            except LimitExceeded as error:
+                if not is_out_of_memory(error):
+                    raise
+            self._wait_for_relief(_RELIEF_SECONDS)
+        return connect()
+
+    def check(self) -> None:
+        """Look at the running queries, and stop one if a budget is exhausted. Call this every few milliseconds."""
+        meters = [*self._meters]
+        self._check_results(meters)
+        before, used = self._used_bytes, apsw.memory_used()
+        self._used_bytes = used
+        if used < self._pressure_bytes or not meters:
+            self._turn = None
+            for meter in meters:
+                meter.charge_bytes, meter.checks, meter.is_exempt = 0, 0, False
+                meter.start_bytes = used
+            return
+        self._turns += 1
+        self._turn = meters[self._turns % len(meters)]
+        for meter in meters:
+            if not meter.is_exempt:
+                growth = used - (before if meter.checks else meter.start_bytes)
+                meter.charge_bytes = max(0, meter.charge_bytes + growth)
+            meter.checks += 1
+            meter.is_exempt = meter.is_paused and meter is not self._turn
+        if used >= self._stop_bytes:
+            self._stop_largest(meters, used)
+
+    def _stop_largest(self, meters: list[Meter], used: int) -> None:
+        if self._victim in meters and boottime() < self._relief_by:
+            return
+        # Of equal charges the newest query's counts, because it loses least if it has to run again.
+        running = [one for one in reversed(meters) if not one.stopped_bytes]
+        largest = max(running, key=lambda one: one.charge_bytes, default=None)
+        if largest is None or largest.charge_bytes < self._suspect_bytes:
+            return
+        if len(meters) > 1 and largest.checks < _ATTRIBUTION_CHECKS:
+            return
+        largest.stopped_bytes = used
+        self._victim, self._relief_by = largest, boottime() + _RELIEF_SECONDS
+        largest.deadline.interrupt(out_of_memory(self._stop_bytes))
+        if largest not in self._meters:
+            self._victim = None
+
+    def _check_results(self, meters: list[Meter]) -> None:
+        running = [one for one in meters if one.deadline.error is None and one.deadline.is_running]
+        if sum(one.result_bytes for one in running) > self._result_bytes:
+            what = (
+                f"the results of the queries in this database's host exceed {self._result_bytes:,} bytes, "
+                "and this query has the largest"
+            )
+            error = Overloaded(what, self._result_bytes, "Try again later, or return fewer rows.")
+            max(running, key=lambda one: one.result_bytes).deadline.interrupt(error)
+
+    def _wait_for_turn(self, meter: Meter) -> None:
+        """Called from SQLite's progress handler."""
+        deadline = meter.deadline
+        while meter.checks and (turn := self._turn) is not meter and turn in self._meters:
+            if deadline.error is not None or boottime() > deadline.ends_at:
+                break
+            meter.is_paused = True
+            machine.here.sleep(_PAUSE_SECONDS)
+        meter.is_paused = False
+
+    def _wait_for_relief(self, seconds: float) -> None:
+        until = boottime() + min(seconds, _RELIEF_SECONDS)
+        machine.here.sleep(_PAUSE_SECONDS)
+        while apsw.memory_used() >= self._pressure_bytes and self._meters and boottime() < until:
+            machine.here.sleep(_PAUSE_SECONDS)

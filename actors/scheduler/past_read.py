@@ -1,0 +1,20 @@
+"""Runs a query on a file that holds a past state of a database."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from raylite.actors.scheduler.cursors import Cursor
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
+from raylite.policies.config import Config
+from raylite.policies.query import Query
+
+
+def read_past(path: Path, query: Query, seconds: float, config: Config, cursor: Cursor | None) -> Execution:
+    """Open the file, run the query on this thread, and close the file."""
+    with closing(Engine.past(path, config)) as engine:
+        if cursor is None:
+            return engine.execute(query, seconds)
+        return cursor.fill(lambda sink: engine.execute(query, seconds, sink=sink))

@@ -1,0 +1,400 @@
+"""Runs the reads of a primary or replica on read-only connections (docs/internals/architecture.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.scheduler.cursors import Cursor
+from raylite.actors.scheduler.isolated import IsolatedReader
+from raylite.actors.scheduler.isolated_protocol import File
+from raylite.actors.scheduler.job import Job, wait_until
+from raylite.actors.scheduler.memory import HostMemory
+from raylite.actors.scheduler.metered import execute_metered
+from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, Transition
+from raylite.actors.scheduler.watchdog import check_overrun
+from raylite.actors.scheduler.workers import Workers
+from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.execution import Execution
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import Config
+from raylite.policies.errors import Corrupt, Error, Overloaded, Unreachable
+from raylite.policies.query import Query
+from raylite.policies.sql.hints import SpeedHints
+
+Found = tuple[Execution, Bookmark]
+"""The result of a read, and a log position that covers everything that the read saw."""
+Counters = tuple[int, int, int]
+
+
+class Source(Protocol):
+    """The database file that a pool reads."""
+
+    def position(self, deadline: float) -> Bookmark:
+        """Return a log position that covers every read that has ended. A worker thread may block here."""
+        ...
+
+    def counters(self) -> Counters:
+        """Return the values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
+        ...
+
+    def is_committing(self) -> bool:
+        """Return whether `position` may block."""
+        ...
+
+    def needs_wal_restart(self) -> bool:
+        """Return whether slow reads should pause. SQLite restarts a WAL only while no read is running."""
+        ...
+
+
+class Sink(Protocol):
+    """Receives the outcome of each request."""
+
+    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+        """Respond to a read that has run."""
+
+    def fail(self, request: Request, error: Error) -> None:
+        """Respond with an error."""
+
+    def stuck(self, error: Error) -> None:
+        """End the actor, because a statement cannot be stopped."""
+
+
+class _Connection:
+    """A read-only connection in this process. A worker thread opens it for its first read."""
+
+    def __init__(self, open_engine: Callable[[], Engine], memory: HostMemory | None) -> None:
+        self._open_engine, self._memory = open_engine, memory
+        self.engine: Engine | None = None
+
+    def execute(
+        self,
+        query: Query,
+        seconds: float,
+        counters: Counters,
+        budget: float = math.inf,
+        sink: BatchSink | None = None,
+    ) -> Execution:
+        if self.engine is None:
+            try:
+                self.engine = self._memory.open(self._open_engine) if self._memory else self._open_engine()
+            except Corrupt as error:
+                return Execution([], False, error)
+        self.engine.set_counters(counters)
+        if self._memory is None:
+            return self.engine.execute(query, seconds, None, budget, sink)
+        return execute_metered(self.engine, self._memory, query, seconds, None, budget, sink)
+
+    def interrupt(self) -> None:
+        if self.engine is not None:
+            self.engine.interrupt()
+
+    def close(self) -> None:
+        engine, self.engine = self.engine, None
+        if engine is not None:
+            engine.close()
+
+
+_Reader = _Connection | IsolatedReader
+
+
+class ReadPool:
+    """The read connections of one database file, in three lanes. All methods belong to the event loop.
+
+    - The general lane runs a read until its timeout.
+    - The express lane takes new reads while the general lane is busy or paused, so slow reads cannot block fast ones.
+      A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, in the general lane. So does a
+      read that needs a cursor.
+    - The isolated lane runs the queries of read-only tokens in child processes, which can be killed.
+
+    In a host, the general and isolated lanes also need one of the host's slots, and no read runs on the event loop.
+
+    Attributes:
+        shared: The host's resources, or None in a dedicated actor.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        path: str,
+        config: Config,
+        workers: Workers,
+        source: Source,
+        sink: Sink,
+        *,
+        on_primary: bool,
+    ) -> None:
+        self._name, self._workers, self._source, self._sink = name, workers, source, sink
+        open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config)
+        self.shared = workers.shared
+        memory = self.shared.memory if self.shared else None
+        self._general = [_Connection(open_engine, memory) for _ in range(limits.READ_CONNECTIONS)]
+        self._express = [_Connection(open_engine, memory)]
+        self._file, self._running_isolated = File(os.fsencode(path), on_primary), 0
+        children = 0 if self.shared else limits.ISOLATED_READERS
+        self._isolated = [IsolatedReader(path, config, on_primary=on_primary) for _ in range(children)]
+        self._new = RequestQueue[Request](self._expired)
+        self._slow = RequestQueue[Request](self._expired)
+        self._untrusted = RequestQueue[Request](self._expired)
+        self._running: dict[_Reader, Request] = {}
+        self._hints = SpeedHints(exclude_counts=True)
+        self._pause: asyncio.TimerHandle | None = None
+        self._is_scheduling = self._is_closed = False
+        workers.on_idle(self._close_connections)
+
+    @property
+    def name(self) -> str:
+        """The database's name."""
+        return self._name
+
+    @property
+    def pins_wal(self) -> bool:
+        """Whether a read is running that may keep the WAL from restarting for a long time."""
+        return len(self._general) < limits.READ_CONNECTIONS or self._running_isolated > 0
+
+    def read_inline(self, query: Query, seconds: float) -> Found | None:
+        """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
+        if self.shared is not None:  # other parameters can make the same SQL slow, and neighbours would wait
+            return None
+        if query.only_reads or not self._general or not self._hints.is_fast(query.statements):
+            return None
+        connection, source = self._general[-1], self._source
+        engine = connection.engine
+        if engine is None or self._is_closed or not self._workers.may_block_loop or source.is_committing():
+            return None
+        began, engine.on_loop = boottime(), True
+        try:
+            execution = connection.execute(query, seconds, source.counters(), limits.SLOW_SECONDS)
+        finally:
+            engine.on_loop = False
+        took = boottime() - began
+        self._workers.blocked_loop(took)
+        if execution.aside or took > limits.SLOW_SECONDS:
+            self._hints.forget(query.statements)
+        return None if execution.aside else (execution, source.position(began + seconds))
+
+    def submit(self, request: Request) -> None:
+        """Queue a read. The sink gets its outcome, possibly before this method returns."""
+        # Read-only tokens have their own limit, so that they cannot fill the queue of other clients.
+        is_untrusted = request.query.only_reads
+        waiting = len(self._untrusted) if is_untrusted else len(self._new) + len(self._slow)
+        limit = limits.WAITING_QUERIES // 2
+        if self._is_closed:
+            self._sink.fail(request, self._closed())
+        elif waiting >= limit:
+            what = f"the read queue of database {self._name!r} is full ({limit:,} reads)"
+            self._sink.fail(request, Overloaded(what, limit, SEE_QUERIES))
+        else:
+            (self._untrusted if is_untrusted else self._new).push(request)
+            self._schedule()
+
+    def stop(self) -> None:
+        """Reject queued and later reads, and interrupt running reads."""
+        self._is_closed = True
+        if self._pause is not None:
+            self._pause.cancel()
+        if self.shared is not None:
+            self.shared.long_reads.withdraw(self._schedule)
+            self.shared.child_slots.withdraw(self._schedule)
+        for request in (*self._new.drain(), *self._slow.drain(), *self._untrusted.drain()):
+            self._sink.fail(request, self._closed())
+
+    async def close(self) -> None:
+        """Stop, wait for the running reads and close the connections. Safe to repeat."""
+        self.stop()
+        await wait_until(lambda: not self._running)  # `_watch` interrupts them, or reports one as stuck
+        self._close_connections()
+
+    def _close_connections(self) -> None:
+        readers: list[_Reader] = [*self._general, *self._express, *self._isolated]
+        for reader in readers:
+            reader.close()
+
+    def _schedule(self) -> None:
+        if self._is_scheduling:
+            return
+        self._is_scheduling = True
+        try:
+            while self._start_next():
+                pass
+        finally:
+            self._is_scheduling = False
+
+    def _start_next(self) -> bool:
+        if (
+            (request := self._slow.first())
+            and self._general
+            and self._may_run_long(request)
+            and self._take_slot()
+        ):
+            self._slow.remove(request)
+            self._start_general(request)
+        elif (
+            (request := self._new.first())
+            and self._general
+            and not self._source.needs_wal_restart()
+            and self._take_slot()
+        ):
+            self._new.remove(request)
+            self._start_general(request)
+        elif request and self._express:
+            self._new.remove(request)
+            self._start_express(request)
+        elif (
+            (request := self._untrusted.first())
+            and self._running_isolated < limits.ISOLATED_READERS
+            and self._may_run_long(request)
+            and (self.shared is None or self.shared.child_slots.take(self._schedule))
+        ):
+            self._untrusted.remove(request)
+            self._start_isolated(request)
+        else:
+            return False
+        return True
+
+    def _take_slot(self) -> bool:
+        return self.shared is None or self.shared.long_reads.take(self._schedule)
+
+    def _may_run_long(self, request: Request) -> bool:
+        """A read gives the WAL at most half of its timeout to restart."""
+        if not self._source.needs_wal_restart() or boottime() >= (request.arrived + request.deadline) / 2:
+            return True
+        if self._pause is None:
+            self._pause = asyncio.get_running_loop().call_later(limits.SLOW_SECONDS, self._end_pause)
+        return False
+
+    def _end_pause(self) -> None:
+        self._pause = None
+        self._schedule()
+
+    def _start_general(self, request: Request) -> None:
+        connection = self._general.pop()
+        execute = (
+            connection.execute
+            if request.cursor is None
+            else self._filling(request, request.cursor, connection)
+        )
+        self._run(request, connection, execute, partial(self._release_general, connection))
+
+    def _filling(
+        self, request: Request, cursor: Cursor, connection: _Connection
+    ) -> Callable[[Query, float, Counters], Execution]:
+        """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
+        loop = asyncio.get_running_loop()
+
+        def respond(first: Execution) -> None:
+            position = self._source.position(request.deadline)
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._respond_early, request, first, position)
+
+        def execute(query: Query, seconds: float, counters: Counters) -> Execution:
+            cursor.respond = respond
+            try:
+                return cursor.fill(partial(connection.execute, query, seconds, counters, math.inf))
+            finally:
+                cursor.respond = None
+
+        return execute
+
+    def _respond_early(self, request: Request, first: Execution, position: Bookmark) -> None:
+        if self._is_closed:
+            self._sink.fail(request, self._closed())
+        elif not request.is_final:
+            self._sink.read_finished(request, first, position)
+
+    def _release_general(self, connection: _Connection) -> None:
+        self._general.append(connection)
+        if self.shared is not None:
+            self.shared.long_reads.release(self._schedule)
+
+    def _start_express(self, request: Request) -> None:
+        connection = self._express.pop()
+        execute = partial(connection.execute, budget=limits.SLOW_SECONDS)
+        self._run(request, connection, execute, partial(self._express.append, connection))
+
+    def _start_isolated(self, request: Request) -> None:
+        shared = self.shared
+        free = self._isolated if shared is None else shared.children
+        reader = free.pop()
+        self._running_isolated += 1
+
+        def release() -> None:
+            free.append(reader)
+            self._running_isolated -= 1
+            if shared is not None:
+                shared.child_slots.release(self._schedule)
+
+        self._run(request, reader, partial(reader.execute, file=self._file if shared else None), release)
+
+    def _run(
+        self,
+        request: Request,
+        reader: _Reader,
+        execute: Callable[[Query, float, Counters], Execution],
+        release: Callable[[], None],
+    ) -> None:
+        source = self._source
+
+        def read() -> Found:
+            execution = execute(request.query, request.deadline - boottime(), source.counters())
+            return execution, source.position(request.deadline)
+
+        def done(job: Job[Found]) -> None:
+            del self._running[reader]
+            release()
+            if request.cursor is not None and request.cursor.has_responded:
+                with contextlib.suppress(Error):  # the cursor reports the outcome, but a bug must surface
+                    job.result()
+            elif not request.is_final:
+                self._finish(request, job)
+            self._schedule()
+
+        request.apply(Transition.START)
+        self._running[reader] = request
+        self._workers.start(
+            read, done, partial(self._watch, reader, request), wait=not request.query.only_reads
+        )
+
+    def _finish(self, request: Request, job: Job[Found]) -> None:
+        try:
+            execution, position = job.result()
+        except Error as error:
+            self._sink.fail(request, error)
+            return
+        except Exception:  # a bug ends only this guest, so its caller still needs a response
+            self._sink.fail(request, self._closed())
+            raise
+        if self._is_closed:
+            self._sink.fail(request, self._closed())
+        elif execution.aside:
+            request.apply(Transition.REQUEUE)
+            self._slow.push(request)
+        else:
+            if execution.error is None and not (execution.forward or request.query.only_reads or self.shared):
+                self._hints.record(request.query.statements, execution.results)
+            self._sink.read_finished(request, execution, position)
+
+    def _watch(self, reader: _Reader, request: Request) -> None:
+        if self._is_closed:
+            reader.interrupt()
+        if isinstance(reader, _Connection) and reader.engine and (error := check_overrun(reader.engine)):
+            self._sink.fail(request, error)
+            self._workers.note_stuck()
+            self._sink.stuck(error)
+
+    def _expired(self, request: Request) -> None:
+        what = f"the query timed out waiting for a read connection of database {self._name!r}"
+        self._sink.fail(request, Overloaded(what, len(self._running), SEE_QUERIES))
+
+    def _closed(self) -> Unreachable:
+        return Unreachable(
+            f"database {self._name!r}", "the read cannot run, because the database file is being closed"
+        )

@@ -1,0 +1,28 @@
+"""Stops a statement that has run past its timeout, and detects one that cannot be stopped."""
+
+from __future__ import annotations
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.engine import Engine
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded
+
+
+def check_overrun(engine: Engine) -> LimitExceeded | None:
+    """Interrupt the engine's statement if it is late. Return an error if the statement is stuck.
+
+    SQLite notices an interrupt only between steps, and one step can take hours. Only the end of the process stops it.
+    """
+    late = boottime() - engine.ends_at
+    if late <= 0:
+        return None
+    engine.expire()
+    if late <= limits.STUCK_SECONDS:
+        return None
+    return LimitExceeded(
+        "the time that a statement kept running after its timeout",
+        round(late, 3),
+        limits.STUCK_SECONDS,
+        "seconds",
+        "raylite restarts the actor that ran the statement. Simplify the statement before you run it again.",
+    )

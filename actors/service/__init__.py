@@ -1,0 +1,1 @@
+"""The base of every actor: its stream server, its calls to other actors and its metrics."""

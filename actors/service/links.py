@@ -1,0 +1,95 @@
+"""Connections that one actor keeps to others: dialled by name, resolved anew at each try, for ever."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.service import Service
+from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.connection import Connection, Handler, OnReply
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error
+
+REDIAL = Backoff(0.05, 1.0)
+
+
+class Link:
+    """A connection to one actor that is renewed whenever it ends.
+
+    `on_up` is called with each new connection, `on_down` when it has ended; `handler` takes what the other side
+    asks for. With `on_demand`, each attempt after the first waits for a call of `want`. With a `backoff`, a connection
+    that ends at once counts as a failed attempt.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        actor: str,
+        *,
+        on_up: Callable[[Connection], None],
+        on_down: Callable[[], None],
+        handler: Handler,
+        on_demand: bool = False,
+        backoff: Backoff | None = None,
+    ) -> None:
+        self._backoff = backoff
+        self._wanted = asyncio.Event() if on_demand else None
+        self.actor = actor
+        self.connection: Connection | None = None
+        self._service, self._on_up, self._on_down, self._handler = service, on_up, on_down, handler
+        self._task = service.hold(self._run())
+
+    def want(self) -> None:
+        """Allow an on-demand link one more attempt, if it has no connection."""
+        if self._wanted is not None and (self.connection is None or not self.connection.is_open):
+            self._wanted.set()
+
+    def post(self, message: Payload, on_reply: OnReply) -> None:
+        """Sends a request; without a connection nothing happens, as if it were lost."""
+        if self.connection is not None:
+            self.connection.post(message, on_reply)
+
+    def close(self) -> None:
+        """Ends the connection and stops dialling."""
+        self._task.cancel()
+        if self.connection is not None:
+            self.connection.close()
+
+    async def _run(self) -> None:
+        failures = 0
+        while True:
+            try:
+                self.connection = await self._service.dial(self.actor, self._handler)
+            except (Error, TimeoutError, OSError):  # also where another system listens by now
+                await self._pause(failures)
+                failures += 1
+                continue
+            since = boottime()
+            if self._wanted is not None:
+                self._wanted.clear()
+            self._on_up(self.connection)
+            try:
+                await self.connection.closed
+            finally:
+                self.connection.close()  # a service that stops need not end its process
+            self.connection = None
+            self._on_down()
+            # Who ends it so soon is there, but not ready, and would refuse us again at once.
+            if boottime() - since < REDIAL.most_seconds:
+                await self._pause(failures if self._backoff else 0)
+                failures = failures + 1 if self._backoff else 0
+            else:
+                failures = 0
+                await self._until_wanted()
+
+    async def _pause(self, failures: int) -> None:
+        await asyncio.sleep((self._backoff or REDIAL).delay(failures, machine.here.random()))
+        await self._until_wanted()
+
+    async def _until_wanted(self) -> None:
+        if self._wanted is not None:
+            await self._wanted.wait()
+            self._wanted.clear()

@@ -1,0 +1,43 @@
+"""The metrics that an actor exports (docs/reference/metrics.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raylite.actors.service.responses import Responder
+from raylite.policies.metrics import HOSTED
+from raylite.policies.status import ActorStatus
+from raylite.policies.system import database_of
+
+Metric = tuple[str, float, dict[str, str]]
+"""A name, a value and tags. A metric always has the same tag names."""
+
+
+def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
+    """Yield all metrics of an actor. Their number does not depend on the number of a host's guests."""
+    tags = {"actor": status.actor, "region": status.region, "role": status.role}
+    yield "raylite_problems", len(status.problems), tags
+    if status.lag_ms is not None:
+        yield "raylite_confirm_lag_seconds", status.lag_ms / 1000, tags
+    if status.role == "follower":
+        yield "raylite_follower_databases", status.databases, tags
+        yield "raylite_syncs_total", status.syncs, tags
+        yield "raylite_sync_seconds_total", status.sync_seconds, tags
+    is_host = status.role == "host"
+    if is_host:
+        yield "raylite_host_guests", status.databases, tags
+        yield "raylite_host_capacity", status.capacity, tags
+    elif status.role not in ("primary", "replica"):
+        return
+    tags = {**tags, "database": HOSTED if is_host else database_of(status.actor)}
+    yield "raylite_wal_bytes", status.wal_bytes, tags
+    yield "raylite_queries_under_way", status.under_way, tags
+    if status.needed and not is_host:
+        yield "raylite_epoch", status.epoch, tags
+    if status.needed or is_host:  # Ray keeps exporting the last value of a gauge that is no longer set
+        yield "raylite_database_bytes", status.database_bytes, tags
+        yield "raylite_followers_missing", max(0, status.needed - status.answering), tags
+    if status.verified_seconds is not None:
+        yield "raylite_cold_verified_age_seconds", status.verified_seconds, tags
+    for name, value, bound in responder.measured():
+        yield name, value, {**tags, "le": bound} if name.endswith("_bucket") else tags

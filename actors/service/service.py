@@ -1,0 +1,397 @@
+"""The base class of actors. An actor serves the same messages over its stream server and through Ray calls."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from raylite.actors.features.live.budget import WatchBudget
+from raylite.actors.platform import log
+from raylite.actors.platform.machine import boottime
+from raylite.actors.scheduler.resources import SharedSqlite
+from raylite.actors.service.metrics import Metric, measured
+from raylite.actors.service.registry_client import Registrar
+from raylite.actors.service.responses import Responder
+from raylite.actors.sqlite.cancellation import cancel
+from raylite.actors.stream.codec import (
+    Payload,
+    decode_payload,
+    encode_payload,
+    to_failure,
+)
+from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
+from raylite.actors.stream.group import Party
+from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
+from raylite.actors.stream.server import Distance, Server, connect
+from raylite.actors.stream.trunk_pool import TrunkPool
+from raylite.policies import limits
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.port_range import parse_port_range
+from raylite.policies.query import Failure, Query
+from raylite.policies.status import ActorStatus, Tally, UnderWay
+from raylite.policies.system import REGISTRY, ROUTING, Settings, database_of
+
+Hold = Callable[[Coroutine[object, object, None]], object]
+"""Starts a background task of an actor. If the task fails, the actor crashes."""
+_RESPONSE_TURNS: Final = 2
+"""Turns of the event loop in which an error from `fence` wakes a handler's task and then reaches its connection."""
+
+
+def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
+    """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
+
+    A system with virtual regions has one node and one directory, so it ignores the variable.
+    """
+    elsewhere = "" if virtual else os.environ.get("RAYLITE_DATA", "")
+    return Path(elsewhere or data_dir).expanduser()
+
+
+def distance_of(settings: Settings) -> Distance | None:
+    """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
+    regions = settings.regions
+    return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
+
+
+def answers_nothing(connection: Connection, payload: Payload) -> None:
+    """Reject a request. This is the handler of the client side of a connection."""
+    raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
+
+
+class Surroundings(Protocol):
+    """The port through which an actor uses its cluster."""
+
+    async def endpoint(self, actor: str) -> Endpoint:
+        """Return the named actor's current endpoint, or raise `Unreachable`."""
+        ...
+
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
+
+        Without `refresh`, or if the registry does not respond, the result is the last known location.
+        """
+        ...
+
+    def host(self) -> str:
+        """Return the address at which other nodes reach this node."""
+        ...
+
+    async def report_missing(self, database: str) -> None:
+        """Tell the registry that the database's primary is unreachable. Never raises."""
+        ...
+
+    @property
+    def registrar(self) -> Registrar:
+        """The client of the registry."""
+        ...
+
+    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
+        """Report silent primaries to the registry, and return the ids that it does not know. Never raises."""
+        ...
+
+    async def keep_spare(self, mark: Path) -> None:
+        """See `ray_actors.keep_spare`."""
+        ...
+
+    def gauge(self, name: str, value: float, **tags: str) -> None:
+        """Set a metric. A metric always has the same tag names."""
+        ...
+
+    def keep_log(self, folder: Path, actor: str) -> None:
+        """See `log.keep`."""
+        ...
+
+    def leave(self) -> None:
+        """Terminate this actor without a restart."""
+        ...
+
+    def exit(self) -> None:
+        """Carry out `leave`. Must be called inside an actor method."""
+        ...
+
+    def crash(self, error: BaseException) -> None:
+        """End the actor after a fault, and have it restarted.
+
+        An actor with its own process never returns from this call. Any other actor is fenced before the call returns.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Hosting:
+    """What a guest shares with the other guests of its host."""
+
+    host: Service
+    sqlite: SharedSqlite
+
+
+class Service:
+    """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
+
+    A guest has no socket of its own. Its host's server accepts its connections, and it dials over its host's trunks.
+
+    Attributes:
+        served: Builds query responses and keeps their statistics.
+        hosting: The host's resources if this service is a guest, otherwise None.
+        is_fenced: Whether `fence` was called.
+        watch_budget: The load of the live queries in this actor's process.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        region: str,
+        settings: Settings,
+        around: Surroundings,
+        *,
+        primary: bool = False,
+        hosting: Hosting | None = None,
+    ) -> None:
+        self.name, self.region, self.settings, self.around = name, region, settings, around
+        self.hosting, self.is_fenced = hosting, False
+        self.served = Responder(name, region, primary=primary)
+        self.watch_budget: WatchBudget = hosting.host.watch_budget if hosting else WatchBudget()
+        self.identity = Identity(name, region, settings.key)
+        self.distance = distance_of(settings)
+        around.keep_log(self.place("logs"), name)
+        self._party = Party(self.identity, self.handle, around.crash)
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._is_stopping = self._has_stopped = self._has_failed_dial = False
+        if hosting is None:
+            loop = asyncio.get_running_loop()
+            self.tls: Tls | None = tls_from_environment(os.environ)
+            self.cork: Cork = Cork(loop)
+            self._trunks: TrunkPool = TrunkPool(
+                self.identity,
+                around.endpoint,
+                self.cork,
+                tls=self.tls,
+                distance=self.distance,
+            )
+            self._server: asyncio.Task[Server] = loop.create_task(self._listen())
+            self._server.add_done_callback(self._finished)
+            self.hold(self._report_periodically())
+        else:
+            host = hosting.host
+            self.tls, self.cork, self._trunks, self._server = host.tls, host.cork, host._trunks, host._server
+
+    def __repr__(self) -> str:
+        return f"{self.name} ({self.region})"
+
+    async def up(self) -> None:
+        """Return when the actor accepts calls."""
+
+    async def endpoint(self) -> Endpoint:
+        """Return the endpoint at which the actor listens. A guest has its host's address."""
+        own = (await asyncio.shield(self._server)).endpoint
+        if self.hosting is None:
+            return own
+        return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
+
+    def port_problems(self) -> tuple[str, ...]:
+        """Return why the actor does not listen, if it waits for a free port. A host reports for its guests."""
+        server = self._server
+        if self.hosting is not None or not server.done() or server.cancelled() or server.exception():
+            return ()
+        return server.result().problems
+
+    def place(self, directory: str) -> Path:
+        """Return the path of a subdirectory of this node's data directory."""
+        return node_directory(self.settings.data_dir, self.settings.virtual) / directory
+
+    async def leave(self) -> None:
+        """Terminate the actor without a restart. `Surroundings.leave` calls this as an actor method."""
+        self.around.exit()
+
+    async def ask(self, encoded: bytes) -> bytes:
+        """Handle one encoded request from a caller that has no stream connection."""
+        if self.is_fenced:
+            return encode_payload(to_failure(Unreachable(self.name, STOPPED)))
+        try:
+            answer = self.handle(None, decode_payload(encoded))
+            if isinstance(answer, Awaitable):
+                answer = await answer
+        except Error as error:
+            answer = to_failure(error)
+        except Exception as error:
+            self.around.crash(error)  # A bug leaves the actor's state unknown.
+            raise
+        if self.is_fenced and not isinstance(answer, Failure):
+            answer = to_failure(stopped_before_reply())
+        return b"" if answer is None else encode_payload(answer)
+
+    def handle(
+        self, connection: Connection | None, payload: Payload
+    ) -> Payload | Awaitable[Payload | None] | None:
+        """Return the response to a request, or an awaitable of it. Raise an `Error` to reject the request."""
+        raise TypeError(f"{type(self).__name__} does not accept requests")
+
+    def find_guest(self, actor: str) -> Service | None:
+        """Return the guest that serves the connections for this name, if this service is its host."""
+        return None
+
+    async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
+        """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
+        if not self.is_fenced:
+            shares = self.hosting is not None or self.name.startswith(HOST_PREFIX)
+            connection = await (self._open_channel if shares else self._connect)(actor, handler)
+            if not self.is_fenced:
+                return connection
+            connection.close()
+        raise Unreachable(actor, f"the caller, {self.name}, has stopped")
+
+    async def _connect(self, actor: str, handler: Handler) -> Connection:
+        return await connect(
+            self.identity,
+            await self.around.endpoint(actor),
+            handler,
+            on_crash=self.around.crash,
+            tls=self.tls,
+            distance=self.distance,
+            cork=self.cork,
+            connections=self._party.connections,
+        )
+
+    async def _open_channel(self, actor: str, handler: Handler) -> Connection:
+        process = actor
+        if is_copy(actor):  # a failed attempt may mean that it has moved
+            process = await self.around.process_of(actor, refresh=self._has_failed_dial)
+        self._has_failed_dial = True
+        trunk = await self._trunks.to_process(process)
+        connection = await trunk.open(actor, replace(self._party, handler=handler), Connection)
+        self._has_failed_dial = False
+        return connection
+
+    async def ask_once(self, actor: str, payload: Payload) -> Payload | None:
+        """Send one request over a new connection and return the response. Raises an `Error`."""
+        connection = await self.dial(actor)
+        try:
+            return await connection.call(payload, limits.CALL_SECONDS)
+        finally:
+            connection.close()
+
+    async def status(self) -> ActorStatus:
+        """Return the actor's status."""
+        return ActorStatus(self.name, "", self.region, os.getpid(), "")
+
+    async def insights(self) -> dict[str, Tally]:
+        """Return the statistics of each statement since the process started."""
+        return {**self.served.tallies}  # Ray pickles it on another thread
+
+    async def metrics(self) -> list[Metric]:
+        """Return the actor's current metrics."""
+        return [*measured(await self.status(), self.served)]
+
+    def under_way(self) -> Collection[tuple[Query, float]]:
+        """Return the queries in progress with their arrival times."""
+        return ()
+
+    async def queries(self) -> list[UnderWay]:
+        """Return the queries in progress for `raylite queries`."""
+        now = boottime()
+        return [
+            UnderWay(one.number, self.name, _first_sql(one), now - came) for one, came in self.under_way()
+        ]
+
+    async def cancel(self, number: int) -> None:
+        """Cancel the query with this number, even if it has not started. It fails with `Cancelled`."""
+        cancel(number)
+
+    async def _report_periodically(self) -> None:
+        before = ActorStatus(self.name, "", self.region, 0, "")
+        while True:
+            await asyncio.sleep(limits.METRICS_SECONDS)
+            now = await self.status()
+            for event in log.changes(before, now):
+                log.note(event)
+            for name, value, tags in measured(now, self.served):
+                self.around.gauge(name, value, **tags)
+            before = now
+
+    def hold(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Start a background task. If the task fails, the actor crashes."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._finished)
+        if self._is_stopping:  # it would run after the actor's files are closed
+            task.cancel()
+        return task
+
+    def crash_soon(self, error: Error) -> None:
+        """Crash after a short delay, so that pending responses are sent first."""
+        asyncio.get_running_loop().call_later(limits.LAST_WORDS_SECONDS, self.around.crash, error)
+
+    def fence(self) -> None:
+        """Stop serving at once, as the end of the process would. Safe to repeat, and to call from any callback.
+
+        The service then rejects requests, dials no more, and responds to earlier requests only with errors. It can
+        still send requests on its open connections. It keeps its files and their locks until `stop`.
+        """
+        self.is_fenced = True
+        self._party.connections.fence(self.name)
+
+    async def stop(self) -> None:
+        """Stop the background tasks, then close all connections. Subclasses close their files afterwards.
+
+        Safe to repeat, and to call from one of the service's own tasks or handlers.
+        """
+        self.fence()
+        self._is_stopping = True
+        tasks = [task for task in self._tasks if task is not asyncio.current_task()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for _ in range(_RESPONSE_TURNS):
+            await asyncio.sleep(0)
+        if self.hosting is None:
+            await asyncio.wait([self._server])
+            if not self._server.cancelled() and self._server.exception() is None:
+                await self._server.result().stop()
+            await self._trunks.stop()
+        await self._party.connections.stop()
+        if not self._has_stopped:
+            self._has_stopped = True
+            log.note(self._stop_event())
+
+    def _stop_event(self) -> log.Event:
+        if self.hosting is None:
+            return log.Event("state", "stopped")
+        # The log labels each line with the process's actor, which is the host.
+        return log.Event("state", "stopped", self.name.partition(":")[0], self.region, database_of(self.name))
+
+    async def _listen(self) -> Server:
+        return await Server.start(
+            self.identity,
+            self.handle,
+            self.around.host(),
+            on_crash=self.around.crash,
+            tls=self.tls,
+            distance=self.distance,
+            cork=self.cork,
+            connections=self._party.connections,
+            find_guest=self._party_of_guest,
+            ports=parse_port_range(self.settings.config.actor_ports),
+        )
+
+    def _party_of_guest(self, actor: str) -> Party | None:
+        guest = self.find_guest(actor)
+        return None if guest is None else guest._party
+
+    def _finished(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.pop(task, None)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self.around.crash(error)
+
+
+def _first_sql(query: Query) -> str:
+    return query.statements[0].sql[: limits.TALLIED_CHARACTERS] if query.statements else ""
+
+
+def actor_in_words(actor: str) -> str:
+    """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
+    return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)

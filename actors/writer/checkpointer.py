@@ -1,0 +1,75 @@
+"""Checkpoints the primary's WAL, and pauses writes while the WAL is too large."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from raylite.actors.core.leader import Leader
+from raylite.actors.scheduler.read_pool import ReadPool
+from raylite.actors.service.service import Hold
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.writer import Writer, WriterState
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Overloaded, StorageFull, Unreachable
+
+
+class Checkpointer:
+    """Copies the WAL into the database file, but only while every entry in the WAL has a quorum.
+
+    Attributes:
+        full: Why the last checkpoint found no disk space, or None.
+    """
+
+    def __init__(
+        self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, hold: Hold
+    ) -> None:
+        self.full: StorageFull | None = None
+        self._name, self._file, self._writer, self._reads = name, file, writer, reads
+        self._leader, self._hold = leader, hold
+        self._is_running = False
+
+    def refusal(self) -> StorageFull | Overloaded | None:
+        """Return why writes must wait for a checkpoint, if they must."""
+        size = self._file.wal_bytes
+        if size < limits.WAL_PAUSE_BYTES:
+            return None
+        bound = limits.WAL_SNAPSHOT_BYTES if self._reads.pins_wal else self._file.wal_bound
+        if size < bound:
+            return None
+        what = (
+            f"writes to database {self._name!r} are paused until its WAL is checkpointed, "
+            f"because the WAL has reached {bound:,} bytes"
+        )
+        return self.full or Overloaded(what, bound)
+
+    def start_if_due(self) -> None:
+        """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
+        if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
+            return
+        if not self._leader.confirmation.unconfirmed and self._writer.state is not WriterState.CLOSED:
+            self._is_running, confirmed = True, self._leader.confirmed
+            self._hold(
+                self._await(self._writer.maintain(partial(self._file.checkpoint, confirmed)), confirmed)
+            )
+
+    async def _await(self, checkpoint: asyncio.Future[int], confirmed: Bookmark) -> None:
+        """Wait for the checkpoint, and retry after a pause if the disk was full or a reader held the WAL."""
+        pause = 0.0
+        try:
+            size = await checkpoint
+            self.full = None
+            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.confirmed == confirmed:
+                pause = limits.RETRY_SECONDS
+        except StorageFull as error:
+            self.full, pause = error, limits.FULL_RETRY_SECONDS
+        except Unreachable:
+            if self._writer.state is WriterState.CLOSED:
+                return
+            raise
+        if self.refusal() is None:
+            self._writer.resume()
+        await asyncio.sleep(pause)
+        self._is_running = False
+        self.start_if_due()

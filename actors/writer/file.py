@@ -1,0 +1,324 @@
+"""The primary's database file. Each commit on its write connection becomes a log entry.
+
+One thread at a time may use the file, except where a method says otherwise.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.idempotency import encode_notes
+from raylite.actors.features.calls.savepoints import CallEngine
+from raylite.actors.features.files.load_state import Load
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.actors.scheduler.cursors import Cursor
+from raylite.actors.scheduler.memory import HostMemory
+from raylite.actors.scheduler.metered import execute_metered
+from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
+from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.wal_format import (
+    PAGE_SIZE,
+)
+from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_settled
+from raylite.actors.writer.wal_reader import WalReader
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.errors import (
+    BookmarkError,
+    Error,
+    KeyForgotten,
+    StatementError,
+    Unreachable,
+)
+from raylite.policies.query import Query
+from raylite.policies.quorum import Members
+from raylite.policies.status import CopyCheck
+
+_FIRST_PAUSE: Final = 0.0002
+_LONGEST_PAUSE: Final = 0.02
+"""Between looks whether a commit is an entry: usually that takes less than a millisecond."""
+
+
+class Ran(msgspec.Struct, frozen=True):
+    """What a query did.
+
+    mark: the newest entry that it may have seen; committed: whether it made an entry.
+    """
+
+    execution: Execution
+    mark: Bookmark
+    committed: bool
+
+
+class PrimaryFile:
+    """An open copy at the end of the log of `writer`.
+
+    Invariant: the database file holds only confirmed pages, so nothing is checkpointed while an entry in the WAL
+    waits for its quorum.
+
+    Attributes:
+        memory: The budgets of the host, if the database runs in one.
+    """
+
+    def __init__(
+        self,
+        generation: Generation,
+        writer: EntryWriter,
+        hand_on: Callable[[Sequence[Made]], None],
+        config: Config = DEFAULT_CONFIG,
+        *,
+        hosted: bool = False,
+    ) -> None:
+        """`hand_on` takes every new piece in the log's order, whether or not anyone still waits for its query."""
+        self.database = generation.database
+        self._generation, self._writer, self._hand_on = generation, writer, hand_on
+        self._keys = generation.keys
+        self._asked: Sequence[Query] = ()
+        self._call_outcomes: Sequence[Execution] = ()
+        self._snapshots = Snapshots()
+        self.memory: HostMemory | None = None
+        path = generation.database
+        # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
+        # open for as long as SQLite's.
+        self._pages = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            self.engine = CallEngine.writer(str(path), self._committed, config, hosted=hosted)
+        except Error:
+            os.close(self._pages)
+            raise
+        self._wal = WalReader(Path(f"{path}-wal"))
+
+    def run(
+        self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
+    ) -> Ran:
+        """Runs a query, or of it only what reads if there is a refusal; what it committed is handed on by then.
+
+        One that was run before, as its key tells, has the outcome that it had then; where nobody can tell it is not
+        run, but `KeyForgotten`.
+        """
+        before, known = self._writer.tail, self.known(query)
+        if known is not None:
+            return known
+        self._asked = (query,)
+        if cursor is None:
+            execution = self._execute(query, seconds, refusal, None)
+        else:
+            execution = cursor.fill(partial(self._execute, query, seconds, refusal))
+        if query.repeated and is_settled(execution) and self._writer.tail == before:
+            # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
+            self._hand_on([self._writer.empty(self._notes([execution]))])
+        self._asked = ()
+        return self._ran(execution, before)
+
+    def settle(self, query: Query) -> Ran:
+        """What came of the write with this key; one that has not run never will. SQLite has no part in it."""
+        before, known = self._writer.tail, self.known(query)
+        if known is not None:
+            return known
+        self._asked = (query,)
+        given_up = Execution([], False, StatementError("the write was abandoned after its response was lost"))
+        self._hand_on([self._writer.empty(self._notes([given_up]))])
+        self._asked = ()
+        return self._ran(given_up, before)
+
+    def skip(self, error: Error | None = None) -> Ran:
+        """What is said of a query that need not run any more, or must not."""
+        return self._ran(Execution([], False, error), self._writer.tail)
+
+    def run_together(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
+        """Runs queries in one transaction, which becomes one entry; see `Engine.execute_together`, also for `Apart`.
+
+        Those that need not run, or must not, as their keys tell, hold up no others.
+        """
+        before, known = self._writer.tail, list(map(self.known, queries))
+        self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
+        try:
+            with self._metered():
+                executions = self.engine.execute_together(self._asked, seconds) if self._asked else []
+        finally:
+            self._asked = ()
+        mark = self._writer.tail
+        ran = iter([Ran(one, mark, one.wrote and mark != before) for one in executions])
+        return [one or next(ran) for one in known]
+
+    def step(self, query: Query, refusal: Error | None = None) -> Execution:
+        """Run a query of a group of calls, other than its COMMIT."""
+        return self._execute(query, query.seconds, refusal, None)
+
+    def commit_calls(
+        self, commit: Query | None, calls: Sequence[Query], outcomes: Sequence[Execution]
+    ) -> Ran:
+        """Commit a group of calls, or roll it back if `commit` is None. The log entry holds the calls' outcomes."""
+        before = self._writer.tail
+        self._asked, self._call_outcomes = calls, outcomes
+        try:
+            error = None if commit is None else self.step(commit).error
+            self.engine.roll_back()
+            if self._writer.tail != before:  # any error came after the commit
+                error = None
+            elif (
+                error is None and calls[0].repeated and (outcomes[0].error is None or is_settled(outcomes[0]))
+            ):
+                # As in `run`, but even after mere reads: the same function may write when a late attempt runs it.
+                self._hand_on([self._writer.empty(self._notes(outcomes))])
+        finally:
+            self._asked = self._call_outcomes = ()
+        return self._ran(Execution([], False, error), before)
+
+    def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
+        """Applies a whole file in one transaction, as `run`."""
+        before = self._writer.tail
+        with self._metered():
+            return self._ran(self.engine.load(load, seconds, refusal), before)
+
+    def index_vectors(self, seconds: float, refusal: Error | None) -> Ran:
+        """Run one step of the vector indexer."""
+        before = self._writer.tail
+        with self._metered():
+            return self._ran(self.engine.index_vectors(seconds, refusal), before)
+
+    def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
+        """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""
+        before = self._writer.tail
+        self.engine.replace(source)
+        mark = self._writer.tail
+        return before, Ran(Execution([], wrote=True), mark, mark != before)
+
+    def snapshot(self) -> tuple[Snapshot, Ran]:
+        """The state that the database has now, and its bookmark in what a query would give that only reads."""
+        first_page = self._wal.first_page() or os.pread(self._pages, PAGE_SIZE, 0)
+        ran = Ran(Execution([], False), self._writer.tail, False)
+        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), ran
+
+    def seen(self, deadline: float) -> Bookmark:
+        """An entry that covers all that other connections have seen until now. Any thread but this file's may ask.
+
+        They see a commit before it is an entry: what they found would be of no entry yet.
+        """
+        commits = self.engine.commits
+        begun, pause = commits.begun, _FIRST_PAUSE
+        while commits.ended < begun:
+            if boottime() > deadline:
+                raise Unreachable(
+                    "the primary",
+                    "the read timed out waiting for a concurrent write to be added to the log",
+                )
+            machine.here.sleep(pause)
+            pause = min(2 * pause, _LONGEST_PAUSE)
+        return self._writer.whole
+
+    @property
+    def wal_bytes(self) -> int:
+        """The part of the WAL that is in use, as of the last commit or checkpoint. Any thread may ask."""
+        return self._wal.size
+
+    @property
+    def wal_bound(self) -> int:
+        """How large the WAL may become: more while a snapshot is copied, for that keeps it from starting anew."""
+        return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
+
+    @property
+    def lost_commit(self) -> bool:
+        """Whether SQLite has committed what no entry was made of: nothing may follow it."""
+        return self.engine.lost_commit
+
+    def members(self, members: Members) -> None:
+        """Makes an entry that changes the members, and hands it on."""
+        self._hand_on([self._writer.members(members)])
+
+    def checkpoint(self, confirmed: Bookmark) -> int:
+        """Copies the WAL into the database file if all of it is confirmed; the WAL's bytes in use after that."""
+        if confirmed.digest != self._writer.tail.digest:
+            return self._wal.size
+        self._generation.set_goal(confirmed)
+        frames, copied = self.engine.checkpoint_passive()
+        if frames != copied:
+            return self._wal.size
+        self._generation.set_certain(confirmed, self._keys)
+        self._wal.checkpointed()
+        return self._wal.size
+
+    def check(self, actor: str, region: str) -> CopyCheck:
+        """This copy, read whole in one snapshot."""
+        return checked(self.engine, actor, region, self._writer.tail)
+
+    def release_memory(self) -> None:
+        """Free the caches and descriptors that an idle database does not need."""
+        self.engine.release_memory()
+        self._wal.release_memory()
+
+    def close(self) -> None:
+        """Closes the copy and its snapshots without copying anything into the database file."""
+        self._snapshots.close()
+        self._wal.close()
+        self.engine.close()
+        pages, self._pages = self._pages, -1
+        if pages >= 0:
+            os.close(pages)
+
+    def _execute(
+        self, query: Query, seconds: float, refusal: Error | None, sink: BatchSink | None
+    ) -> Execution:
+        if self.memory is None:
+            return self.engine.execute(query, seconds, refusal, sink=sink)
+        return execute_metered(self.engine, self.memory, query, seconds, refusal, sink=sink)
+
+    def _metered(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext() if self.memory is None else self.engine.metered(self.memory)
+
+    def known(self, query: Query) -> Ran | None:
+        """What this query came to if it was run before, `KeyForgotten` where nobody can tell; None if it is to run."""
+        if not query.key:
+            return None
+        tail, known, sequence = self._writer.tail, self._keys.outcome(query.key), 0
+        if known is not None:
+            return Ran(decode_outcome(known), tail, True)
+        with contextlib.suppress(BookmarkError):
+            since = Bookmark.parse(query.since)
+            sequence = since.sequence if since.history == tail.history else 0
+        if self._keys.may_have_forgotten(sequence):
+            return self._ran(
+                Execution([], False, KeyForgotten(f"the database with id {query.database}")), tail
+            )
+        return None
+
+    def _notes(self, executions: Sequence[Execution]) -> bytes:
+        """What the entry that is made next says of the queries that make it; a script's is made without a word."""
+        notes = [
+            query.key + encode_outcome(execution)
+            for query, execution in zip(self._asked, executions, strict=bool(executions))
+            if query.key and (execution.wrote or query.repeated)
+        ]
+        self._keys.remember(self._writer.tail.sequence + 1, notes)
+        return encode_notes(notes)
+
+    def _ran(self, execution: Execution, before: Bookmark) -> Ran:
+        """What came of it. before: the newest entry when it began."""
+        mark = self._writer.tail
+        return Ran(execution, mark, mark != before)
+
+    def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
+        commit = self._wal.commit(frames)
+        pages, notes = commit.pages, self._notes(self._call_outcomes or executions)
+        made: list[Made] = []
+        made_bytes = 0
+        for one in self._writer.write(commit.page_size, commit.database_pages, pages, self._wal.read, notes):
+            made.append(one)
+            made_bytes += one.size
+            if made_bytes >= limits.APPEND_BYTES:
+                self._hand_on(made)
+                made, made_bytes = [], 0
+        self._hand_on(made)

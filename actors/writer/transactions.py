@@ -1,0 +1,162 @@
+"""The interactive transactions of a primary: the order of their queries, their timeouts and why they ended."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.idle_timer import IdleTimer
+from raylite.actors.stream.connection import Connection
+from raylite.actors.writer.request import Transaction, TransactionState, WriteRequest
+from raylite.actors.writer.writer import Writer
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import Error, TransactionLost
+from raylite.policies.lru import SqlCache
+from raylite.policies.query import Mode, Query, Statement
+
+_NOT_OPEN = "the current primary has no record of the transaction, probably because of a failover"
+_ROLLED_BACK = "the client requested a rollback"
+
+
+class Transactions:
+    """The transactions that wait for the writer or hold it. All methods belong to the event loop.
+
+    Each query of a transaction has a step number and runs at most once.
+    """
+
+    def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
+        self._name, self._writer, self._idleness, self._config = name, writer, idleness, config
+        self._open: dict[str, Transaction] = {}
+        self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
+        self._callers: set[Connection] = set()
+
+    def attach(self, request: WriteRequest, caller: Connection | None) -> None:
+        """Make the request its transaction's next step. Raises `TransactionLost` if the step cannot run.
+
+        A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
+        """
+        query = request.query
+        name = query.transaction.hex()
+        transaction = self._open.get(name)
+        is_idle = transaction is not None and transaction.state is TransactionState.IDLE
+        last_step = transaction.request.query.step if transaction else 0
+        if query.mode is Mode.COMMIT:
+            if not is_idle or query.step < last_step:
+                return
+        elif query.key or query.repeated:  # the step number alone keeps other steps from running twice
+            request.query = msgspec.structs.replace(query, key=b"", repeated=False)
+        if query.mode is Mode.ROLLBACK and not is_idle:
+            if transaction is not None:
+                self._abort(transaction, _ROLLED_BACK)
+            elif name not in self._ended:  # the first query may still be in flight
+                self._ended.put(name, _ROLLED_BACK)
+            raise self.lost(query)
+        if transaction is None:
+            if query.step or name in self._ended:
+                raise self.lost(query)
+            request.transaction = self._begin(name, request, caller)
+            return
+        if not is_idle or (query.step <= last_step and query.mode is not Mode.COMMIT):
+            raise TransactionLost(
+                self._name, "the primary received a query of this transaction twice or out of order"
+            )
+        transaction.state, transaction.request = TransactionState.BUSY, request
+        request.transaction = transaction
+
+    def step_ended(self, transaction: Transaction, error: Error | None) -> None:
+        """Wait for the client's next query, or close the transaction if its last step ended it."""
+        if transaction.state is TransactionState.ENDED:
+            return
+        if transaction.reason or self._writer.holder is not transaction:
+            reason = f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
+            self._close(transaction, reason)
+            return
+        transaction.state = TransactionState.IDLE
+        transaction.idle_until = min(transaction.ends_at, boottime() + self._config.transaction_idle_seconds)
+        if transaction.timer is None:
+            self._set_timer(transaction)
+
+    def keep_alive(self, transaction: Transaction) -> None:
+        """Restart the idle timeout, because the client is reading a cursor of the transaction."""
+        if transaction.state is TransactionState.IDLE:
+            transaction.idle_until = min(
+                transaction.ends_at, boottime() + self._config.transaction_idle_seconds
+            )
+
+    def lost(self, query: Query) -> TransactionLost:
+        """Return the error for a query whose transaction is not open."""
+        name = query.transaction.hex()
+        transaction = self._open.get(name)
+        return TransactionLost(
+            self._name, (transaction.reason if transaction else self._ended.get(name)) or _NOT_OPEN
+        )
+
+    @property
+    def idle(self) -> list[tuple[Query, float]]:
+        """The first query and the start time of each transaction that waits for its client."""
+        return [
+            (one.first, one.ends_at - self._config.transaction_seconds)
+            for one in self._open.values()
+            if one.state is TransactionState.IDLE
+        ]
+
+    def cancel(self, number: int) -> None:
+        """Roll back the transaction whose first query had this number."""
+        for transaction in [one for one in self._open.values() if one.first.number == number]:
+            self._abort(transaction, "the transaction was cancelled")
+
+    def stop(self) -> None:
+        """End all transactions."""
+        for transaction in [*self._open.values()]:
+            self._abort(transaction, "the primary stopped")
+
+    def _begin(self, name: str, request: WriteRequest, caller: Connection | None) -> Transaction:
+        statements = request.query.statements
+        sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
+        first = msgspec.structs.replace(request.query, statements=(Statement(sql),))
+        transaction = self._open[name] = Transaction(name, caller, first, request)
+        self._idleness.add(1)
+        if caller is not None and caller not in self._callers:
+            self._callers.add(caller)
+            caller.on_closed(lambda _: self._disconnected(caller))
+        return transaction
+
+    def _set_timer(self, transaction: Transaction) -> None:
+        seconds = max(0.0, transaction.idle_until - boottime())
+        transaction.timer = asyncio.get_running_loop().call_later(
+            seconds, self._time_out, transaction, transaction.idle_until
+        )
+
+    def _time_out(self, transaction: Transaction, due: float) -> None:
+        transaction.timer = None
+        if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
+            return
+        if transaction.idle_until > due:
+            self._set_timer(transaction)
+            return
+        reason = f"the transaction reached the time limit of {self._config.transaction_seconds:g} s"
+        if due < transaction.ends_at:
+            reason = f"the transaction was idle for {self._config.transaction_idle_seconds:g} s"
+        self._abort(transaction, reason)
+
+    def _disconnected(self, caller: Connection) -> None:
+        self._callers.discard(caller)
+        for transaction in [one for one in self._open.values() if one.caller is caller]:
+            self._abort(transaction, "the client's connection to the primary was closed")
+
+    def _abort(self, transaction: Transaction, reason: str) -> None:
+        transaction.reason = transaction.reason or reason
+        self._writer.abort(transaction)
+        if transaction.state is TransactionState.IDLE:
+            self._close(transaction, reason)
+
+    def _close(self, transaction: Transaction, reason: str) -> None:
+        if transaction.timer is not None:
+            transaction.timer.cancel()
+        transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason
+        del self._open[transaction.name]
+        self._ended.put(transaction.name, transaction.reason)
+        self._idleness.add(-1)

@@ -1,0 +1,1 @@
+"""The types that the client and server sides of each feature share."""

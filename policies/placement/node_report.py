@@ -1,0 +1,142 @@
+"""Explains which Ray nodes raylite holds, and why."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+
+from raylite.policies.limits import FOLLOWERS
+from raylite.policies.placement.storage_nodes import FULL_GROWTH, nodes_to_take, usable_nodes
+from raylite.policies.system import STORAGE_LABEL, Node, NodeGoal, Suitability
+
+
+class HeldNode(msgspec.Struct, frozen=True):
+    """A Ray node that raylite uses, and that the autoscaler therefore does not remove.
+
+    Attributes:
+        id: The Ray node id.
+        address: The node's IP address.
+        region: The node's region.
+        head: Whether the node is Ray's head node.
+        reason: Why raylite holds the node: `label`, `quorum`, `region`, `fallback`, `journal`, `draining`, `gateway`
+            or `actors`. See docs/operations/nodes.md.
+        actors: The names of the raylite actors that run on the node.
+        warning: What is risky or wasteful about the node and what to do about it, or `""`.
+    """
+
+    id: str
+    address: str
+    region: str
+    head: bool
+    reason: str
+    actors: tuple[str, ...]
+    warning: str = ""
+
+
+class NodeReport(msgspec.Struct, frozen=True):
+    """The result of `held_nodes`.
+
+    Attributes:
+        held: The nodes that raylite uses, as `HeldNode` objects.
+        unused: The number of live nodes that raylite does not use.
+        hints: Suggestions for a better choice of nodes.
+    """
+
+    held: tuple[HeldNode, ...] = ()
+    unused: int = 0
+    hints: tuple[str, ...] = ()
+
+
+def describe_nodes(
+    nodes: Sequence[Node],
+    storage: Collection[str],
+    actors: Mapping[str, Sequence[str]],
+    goal: NodeGoal,
+    *,
+    can_grow: bool = True,
+) -> NodeReport:
+    """Return the report.
+
+    Args:
+        nodes: All live nodes.
+        storage: The ids of the nodes that have, or had, a follower.
+        actors: The names of the running actors, by node id.
+        goal: See `NodeGoal`.
+        can_grow: False with virtual regions, which keep a system on one node.
+    """
+    held = [node for node in nodes if actors.get(node.id) or (node.id in storage and not node.draining)]
+    usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
+    chosen = Counter(node.region for node in held if node.id in storage and node.id in usable)
+    described: list[HeldNode] = []
+    for node in held:
+        names = tuple(sorted(actors.get(node.id, ())))
+        if node.draining:
+            reason = "draining"
+        elif node.id not in storage:
+            reason = "gateway" if all(name.startswith("gateway:") for name in names) else "actors"
+        else:
+            reason = _storage_reason(node, chosen) if node.id in usable else "journal"
+        warning = _warning(node, reason)
+        described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
+    hints = _hints(nodes, storage, goal, chosen) if can_grow else ()
+    return NodeReport(tuple(described), len(nodes) - len(held), hints)
+
+
+def _storage_reason(node: Node, chosen: Counter[str]) -> str:
+    if node.storage:
+        return "label"
+    if node.suitability is not Suitability.GOOD:
+        return "fallback"
+    if chosen.total() <= FOLLOWERS:
+        return "quorum"
+    return "region" if chosen[node.region] == 1 else "journal"
+
+
+def _warning(node: Node, reason: str) -> str:
+    if reason in ("draining", "gateway"):
+        return ""
+    drain = f"Run `raylite drain {node.id[:8]}` to move raylite off the node."
+    if node.storage is False:
+        return f"The label {STORAGE_LABEL} excludes the node, but raylite still runs there. {drain}"
+    if reason == "actors":
+        return f"The node stores no data, but raylite's actors started there while no storage node was up. {drain}"
+    if node.spot:
+        found = "The node is a spot instance, and the loss of several at once can lose committed data."
+    elif node.suitability is Suitability.GPU:
+        found = "The node has a GPU, and raylite keeps the autoscaler from removing the node."
+    else:
+        return ""
+    if reason == "fallback":
+        return f"{found} raylite uses the node because the cluster has no better one."
+    return found if reason == "label" else f"{found} {drain}"
+
+
+def _hints(
+    nodes: Sequence[Node], storage: Collection[str], goal: NodeGoal, chosen: Counter[str]
+) -> tuple[str, ...]:
+    if more := nodes_to_take(nodes, storage, goal, FULL_GROWTH):
+        return (
+            f"raylite could use {_nodes(len(more))} more for fault tolerance or regions. Run `raylite rebalance` to "
+            "take them, unless the autoscaler should be able to remove them.",
+        )
+    if goal.labelled:
+        return ()
+    if (surplus := chosen.total() - max(FOLLOWERS, len(chosen))) > 0:
+        return (f"raylite holds {_nodes(surplus)} more than it needs. `raylite drain NODE` releases a node.",)
+    avoided = [
+        node
+        for node in nodes
+        if node.id not in storage and node.suitability in (Suitability.GPU, Suitability.SPOT)
+    ]
+    if avoided and chosen.total() < FOLLOWERS:
+        return (
+            f"raylite avoids {_nodes(len(avoided))} with a GPU or from the spot market. To use such nodes, give every "
+            f"storage node the label {STORAGE_LABEL}=true.",
+        )
+    return ()
+
+
+def _nodes(count: int) -> str:
+    return f"{count:,} node{'' if count == 1 else 's'}"

@@ -1,0 +1,1 @@
+"""Analysis of SQL text without SQLite: tokens, fingerprints, hints and validation."""

@@ -1,0 +1,34 @@
+"""Normalizes SQL, so that statements that differ only in their literals share statistics and hints."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from raylite.policies import limits
+from raylite.policies.sql.tokens import TokenKind, first_word, tokens_of
+
+_DATA_STATEMENTS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+
+
+def without_literals(sql: str) -> str:
+    """Return the text with `?` in place of each string, blob and number."""
+    kept: list[str] = []
+    offset = 0
+    for _, text, start in tokens_of(sql, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER):
+        kept.append(sql[offset:start])
+        offset = start + len(text)
+    return "?".join([*kept, sql[offset:]])
+
+
+def fingerprint(sql: str) -> str:
+    """Return `without_literals` of a short statement that reads or changes rows, and any other text unchanged.
+
+    In other statements, such as a PRAGMA, a literal can decide what the statement does.
+    """
+    return sql if len(sql) > limits.TALLIED_CHARACTERS else _cached_fingerprint(sql)
+
+
+@lru_cache(limits.REMEMBERED_TEXTS // 4)
+def _cached_fingerprint(sql: str) -> str:
+    return without_literals(sql) if first_word(sql) in _DATA_STATEMENTS else sql

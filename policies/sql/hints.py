@@ -1,0 +1,76 @@
+"""Hints that choose a path for a query. A wrong hint costs time, but cannot change a result."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+from raylite.policies import limits
+from raylite.policies.lru import SqlCache
+from raylite.policies.query import Mode, Query, Rows, Statement
+from raylite.policies.sql.fingerprints import fingerprint
+from raylite.policies.sql.tokens import main_keyword
+
+_READ_MODES: Final = (Mode.RUN, Mode.BATCH)
+_READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
+_COUNT: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
+"""Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
+
+_cached_main_keyword: Final = lru_cache(limits.REMEMBERED_TEXTS // 4)(main_keyword)
+
+
+def looks_like_read(query: Query) -> bool:
+    """Return whether the query should be tried on a read-only connection first. Only SQLite knows if it writes."""
+    if query.transaction or query.mode not in _READ_MODES:
+        return False
+    for statement in query.statements:
+        sql = statement.sql
+        is_short = len(sql) <= limits.TALLIED_CHARACTERS
+        if (_cached_main_keyword(sql) if is_short else main_keyword(sql)) not in _READ_KEYWORDS:
+            return False
+    return True
+
+
+class SpeedHints:
+    """Remembers which statements were fast when they last ran. Bounded and thread-safe.
+
+    A statement that has not run yet takes the hint of its fingerprint.
+
+    Args:
+        capacity: The number of SQL texts and fingerprints to remember.
+        exclude_counts: Never report a statement that calls count() as fast. SQLite counts the rows of a table in one
+            step that cannot be interrupted.
+    """
+
+    def __init__(self, capacity: int = limits.REMEMBERED_TEXTS, *, exclude_counts: bool = False) -> None:
+        self._fast: SqlCache[bool] = SqlCache(capacity)
+        self._exclude_counts = exclude_counts
+
+    def is_fast(self, statements: Sequence[Statement]) -> bool:
+        """Return whether every statement is known to be fast."""
+        for statement in statements:
+            fast = self._fast.get(statement.sql)
+            if not (self._fast.get(fingerprint(statement.sql)) if fast is None else fast):
+                return False
+        return True
+
+    def record(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
+        """Record how long each statement took. A statement without a result is ignored."""
+        for statement, rows in zip(statements, results, strict=False):
+            sql = statement.sql
+            fast = rows.meta.duration_ms < limits.QUICK_READ_MS
+            if fast and self._fast.get(sql):
+                continue  # The common case. If the entry is evicted, the next run restores it.
+            if len(sql) <= limits.REMEMBERED_TEXT_CHARACTERS:
+                self._store(sql, fast=fast and not (self._exclude_counts and _COUNT.search(sql)))
+
+    def forget(self, statements: Sequence[Statement]) -> None:
+        """Treat the statements and their fingerprints as slow until a fast run is recorded."""
+        for statement in statements:
+            self._store(statement.sql, fast=False)
+
+    def _store(self, sql: str, *, fast: bool) -> None:
+        self._fast.put(fingerprint(sql), fast)
+        self._fast.put(sql, fast)

@@ -1,0 +1,1 @@
+"""Operations on a whole system: its nodes, its followers and its routing policy."""

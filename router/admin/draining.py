@@ -1,0 +1,109 @@
+"""Drains a node, and follows the drain's progress (docs/operations/draining.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raylite.actors.cluster import drain_requests
+from raylite.actors.cluster.ray_actors import asked
+from raylite.actors.platform.machine import boottime
+from raylite.actors.registry.registry import Registry
+from raylite.actors.service.rpc import Call, remote
+from raylite.policies import limits
+from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
+from raylite.policies.placement.draining import DrainStatus, find_node
+from raylite.policies.system import REGISTRY
+from raylite.router.client.catalogue import ask_registry, check_str
+from raylite.router.client.lifecycle import init, is_local
+from raylite.router.client.process import process
+from raylite.router.execution.background import background
+
+
+def drain_node(
+    node: str,
+    *,
+    timeout: float = limits.DRAIN_WAIT_SECONDS,
+    progress: Callable[[DrainStatus], object] | None = None,
+) -> DrainStatus:
+    """Move raylite off a Ray node, so that the node can be stopped. Writes continue meanwhile.
+
+    The call blocks, and is safe to repeat. The drain continues if the caller stops waiting. raylite places nothing on
+    the node until the node restarts or `undrain_node` is called.
+
+    Args:
+        node: The node's id, a unique prefix of the id, its IP address or its host name.
+        timeout: The number of seconds to wait. With 0, the call starts the drain and returns its current status.
+        progress: A function that is called with the drain's status about once a second.
+
+    Returns:
+        The drain's status. Unless `timeout` is 0, raylite has left the node.
+
+    Raises:
+        InvalidName: No node, or more than one node, matches `node`.
+        NotAllowed: raylite has no other node to move to.
+        ParameterError: `timeout` is not a number of at least 0.
+        DrainIncomplete: The drain did not finish within `timeout`, or was undone meanwhile.
+        Unavailable: raylite's registry did not respond. The drain may have started.
+
+    Example:
+        ```python
+        raylite.drain_node("10.0.3.17", timeout=120)
+        ```
+    """
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
+        raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
+    node_id, deadline = _node_id(node), boottime() + timeout
+    status = background.run(ask_registry(lambda registry: registry.drain(node_id)))
+    while True:
+        if progress is not None:
+            progress(status)
+        if status.done or not timeout:
+            return status
+        status = background.run(next_status(process.around.call, status, deadline))
+
+
+def undrain_node(node: str) -> None:
+    """Let raylite use a node again, during or after its drain. Do nothing if the node is not drained.
+
+    The node's followers start again. Databases that have moved stay where they are.
+
+    Args:
+        node: The node's id, a unique prefix of the id, its IP address or its host name.
+
+    Raises:
+        InvalidName: No node, or more than one node, matches `node`.
+        NotAllowed: Ray itself is draining the node.
+        Unavailable: raylite's registry did not respond.
+
+    Example:
+        ```python
+        raylite.undrain_node("10.0.3.17")
+        ```
+    """
+    node_id = _node_id(node)
+    background.run(ask_registry(lambda registry: registry.undrain(node_id)))
+
+
+async def next_status(call: Call, last: DrainStatus, deadline: float) -> DrainStatus:
+    """Return a drain's status after a pause. Raise `DrainIncomplete` at the deadline, or if the drain was undone."""
+    state = last.summary
+    while boottime() < deadline:
+        await asyncio.sleep(min(limits.DRAIN_CHECK_SECONDS, deadline - boottime()))
+        try:
+            status = await remote(Registry, call, REGISTRY).drain_status(last.node)
+        except Unavailable as error:  # the registry itself may be moving
+            state = f"{last.summary} ({error.summary})"
+            continue
+        if status is None:
+            raise DrainIncomplete(last.node[:8], "the drain was undone")
+        return status
+    raise DrainIncomplete(last.node[:8], f"the time limit has passed, and the node is still {state}")
+
+
+def _node_id(node: str) -> str:
+    check_str(node, "the node")
+    init()
+    if is_local():
+        raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
+    return find_node(node, background.run(asked(drain_requests.node_names)))

@@ -1,0 +1,41 @@
+"""Reports which Ray nodes raylite holds."""
+
+from __future__ import annotations
+
+from raylite.actors.cluster import nodes
+from raylite.actors.cluster.ray_actors import asked
+from raylite.policies.placement.node_report import NodeReport, describe_nodes
+from raylite.router.client.lifecycle import init, is_local
+from raylite.router.execution.background import background
+
+
+def held_nodes() -> NodeReport:
+    """Return the Ray nodes that raylite uses, each with the reason. Ray's autoscaler does not remove these nodes.
+
+    The call blocks. On an event loop, use `await asyncio.to_thread(raylite.held_nodes)`.
+
+    Returns:
+        A `NodeReport`. The report is empty under `raylite.local`, which does not use Ray.
+
+    Raises:
+        Unreachable: Ray's head node did not respond.
+
+    Example:
+        ```python
+        for node in raylite.held_nodes().held:
+            print(node.address, node.reason, node.warning)
+        ```
+    """
+    init()
+    return NodeReport() if is_local() else background.run(asked(node_report))
+
+
+def node_report() -> NodeReport:
+    """Return the report of the Ray cluster that this process is connected to. Needs no raylite actor, and blocks."""
+    plan = nodes.recall()
+    if plan is None:
+        return NodeReport()
+    storage = {site.node for site in plan.sites}
+    return describe_nodes(
+        nodes.live_nodes(), storage, nodes.actors_by_node(), plan.goal, can_grow=not plan.settings.virtual
+    )

@@ -1,0 +1,124 @@
+"""Runs an operation on every database whose name matches a GLOB pattern, with bounded concurrency and memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from itertools import count
+from typing import Final, TypeVar
+
+from raylite.actors.platform import machine
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
+from raylite.router.client import api
+from raylite.router.client.catalogue import PAGE_DATABASES
+from raylite.router.execution.background import background
+
+T = TypeVar("T")
+
+CONCURRENCY: Final = limits.FAN_OUT_DATABASES
+MAX_CONCURRENCY: Final = limits.FAN_OUT_MAX_DATABASES
+RETRY_SECONDS: Final = 60.0
+"""No attempt starts later than this after the first. It outlasts a failover and the restart of a full host."""
+BACKOFF: Final = Backoff(0.1, 5.0)
+
+
+def is_pattern(text: str) -> bool:
+    """Return whether the text has a GLOB wildcard. A database name never has one."""
+    return any(character in text for character in "*?[")
+
+
+async def count_matches(pattern: str) -> int:
+    """Return the number of matching databases, or raise `ParameterError` if there is none."""
+    total = (await api.database_page(pattern, "", 1)).total if pattern else 0  # the registry reads "" as "*"
+    if not total:
+        raise ParameterError(
+            f"no database matches the pattern {pattern!r}", "See `raylite list` for existing databases."
+        )
+    return total
+
+
+async def matches(pattern: str, after: str = "", last: str | None = None) -> AsyncGenerator[DatabaseEntry]:
+    """Yield the matching databases whose names sort after `after` and not after `last`, in order."""
+    while True:
+        entries = (await api.database_page(pattern, after, PAGE_DATABASES)).entries
+        if not entries:
+            return
+        for entry in entries:
+            if last is not None and entry.name > last:
+                return
+            yield entry
+        after = entries[-1].name
+
+
+async def map_databases(
+    entries: AsyncGenerator[DatabaseEntry],
+    work: Callable[[DatabaseEntry], Coroutine[object, object, T]],
+    concurrency: int,
+) -> AsyncGenerator[T]:
+    """Yield the result of `work` for each database, in the order of completion.
+
+    At most `concurrency` databases are in progress or waiting for the consumer. Closing the generator cancels them.
+    """
+    running: list[asyncio.Task[T]] = []
+
+    async def next_result() -> T:
+        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        task = next(one for one in running if one.done())
+        running.remove(task)
+        return task.result()
+
+    try:
+        async for entry in entries:
+            running.append(asyncio.create_task(work(entry)))
+            if len(running) >= concurrency:
+                yield await next_result()
+        while running:
+            yield await next_result()
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+        await entries.aclose()
+
+
+async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Run an idempotent operation, and retry it with backoff after a transient error or an unknown outcome."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + RETRY_SECONDS
+    for failures in count():
+        try:
+            return await attempt()
+        except (StorageFull, Unauthorized):  # these need an operator
+            raise
+        except (Unavailable, OutcomeUnknown):
+            seconds = BACKOFF.delay(failures, machine.here.random())
+            if loop.time() + seconds > deadline:
+                raise
+        await asyncio.sleep(seconds)
+    raise AssertionError("unreachable: the deadline ends the loop")
+
+
+def blocking(results: AsyncGenerator[T]) -> Generator[T]:
+    """Iterate over an asynchronous generator on the background loop. Each of its steps must have a deadline."""
+
+    async def step() -> list[T]:
+        async for result in results:
+            return [result]
+        return []
+
+    async def close() -> None:
+        with contextlib.suppress(
+            RuntimeError
+        ):  # an interrupt has cancelled a step, which is still cleaning up
+            await results.aclose()
+
+    try:
+        while found := background.run(step()):
+            yield found[0]
+    finally:
+        with contextlib.suppress(OutcomeUnknown):
+            background.run(close(), limits.CLOSE_SECONDS)

@@ -1,0 +1,49 @@
+"""Ask a primary to continue with its own history, after it reported data loss or a clone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.registry import Registry
+from raylite.actors.service.rpc import Call, remote
+from raylite.policies import limits
+from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
+from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
+
+
+async def resolve(call: Call, name: str, *, take_cold_storage: bool) -> list[str]:
+    """Resolve the conflicts of one database, and return what was done. After an error it is safe to call again.
+
+    Args:
+        call: Calls a method of a named actor, like `handles.call`.
+        name: The database, or `_registry` for the catalogue.
+        take_cold_storage: Also continue an archive that ends in another history.
+    """
+    actor = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
+    registry, primary = (
+        remote(Registry, call, REGISTRY),
+        remote(Primary, call, actor, limits.RECOVERY_SECONDS),
+    )
+    if actor != REGISTRY:
+        await registry.wake(name)
+    followers: tuple[str, ...] = ()
+    with suppress(Unavailable):  # the catalogue itself may be the database that cannot open
+        overview = await registry.overview()
+        followers = tuple(one for one in overview.actors if one.startswith("follower:"))
+
+    async def retried(request: Callable[[], Awaitable[list[str]]]) -> list[str]:
+        deadline = boottime() + limits.START_SECONDS
+        while True:
+            try:
+                return await request()
+            except (NotPrimary, Unreachable):  # the primary may be restarting
+                if boottime() >= deadline:
+                    raise
+                await asyncio.sleep(limits.RETRY_SECONDS)
+
+    done = await retried(lambda: primary.resolve_followers(followers))
+    return [*done, *await retried(lambda: primary.resolve_cold_storage(take_cold_storage))]

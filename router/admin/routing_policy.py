@@ -1,0 +1,42 @@
+"""Sets the routing policy of all clients."""
+
+from __future__ import annotations
+
+import cloudpickle
+
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service import rpc
+from raylite.policies.routing import RoutingPolicy
+from raylite.policies.system import ROUTING
+from raylite.router.client.lifecycle import init
+from raylite.router.client.process import process
+from raylite.router.execution.background import background
+
+
+def set_routing_policy(policy: RoutingPolicy | None) -> None:
+    """Set the routing policy, which chooses the replica or primary that serves a session's queries, for all clients.
+
+    raylite sends the policy to the clients with cloudpickle. A client that cannot unpickle the policy issues a
+    `RuntimeWarning` and uses the default policy.
+
+    Args:
+        policy: An object whose method `rank(caller_region, candidates)` returns some or all of the candidates, best
+            first. Each candidate has the attributes `actor`, `region`, `round_trip_ms`, `lag_ms`, `alive` and
+            `primary`. None restores the default policy, which prefers the nearest candidate.
+
+    Raises:
+        Unreachable: The routing actor, which distributes the policy to the clients, did not respond.
+
+    Example:
+        ```python
+        class LeastLag:
+            def rank(self, caller_region, candidates):
+                return sorted(candidates, key=lambda one: (not one.alive, one.lag_ms or 0))
+
+
+        raylite.set_routing_policy(LeastLag())
+        ```
+    """
+    init()
+    pickled = b"" if policy is None else cloudpickle.dumps(policy)
+    background.run(rpc.remote(Routing, process.around.call, ROUTING).set_policy(pickled))

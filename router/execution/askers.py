@@ -1,0 +1,94 @@
+"""The interface through which statements run, and its implementation for queries outside a session."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raylite.policies.config import Config
+from raylite.policies.query import Mode, Query, Statement
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.results import (
+    Asked,
+    asked_of,
+)
+from raylite.router.query.router import Router
+from raylite.router.query.write import WritePermit
+
+
+class Asker(Protocol):
+    """Runs queries on one database."""
+
+    @property
+    def router(self) -> Router:
+        """The database's router."""
+        ...
+
+    @property
+    def database_id(self) -> str:
+        """The database's id."""
+        ...
+
+    @property
+    def config(self) -> Config:
+        """The system's timeouts and limits."""
+        ...
+
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+        """Try to run a read on the calling thread. Return None if `ask` is needed.
+
+        `seconds` is 0 if the thread must not block.
+        """
+        ...
+
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """Run a query and return its response, or raise its error.
+
+        `seconds` is the timeout, or None for the default. See `Router.ask` for `permit`.
+        """
+        ...
+
+
+class PrimaryAsker:
+    """Runs queries outside a session, any number at a time.
+
+    Queries run on the primary. If `at` is a bookmark, they read that past state. With `anywhere`, the nearest copy
+    serves the past state.
+    """
+
+    def __init__(
+        self, router: Router, database_id: str, seconds: float, at: str = "", *, anywhere: bool = False
+    ) -> None:
+        self.router, self.database_id, self.seconds, self._at = router, database_id, seconds, at
+        self.config = router.config
+        self._primary = not (at and anywhere)
+
+    @property
+    def is_past(self) -> bool:
+        """Whether the queries read a past state."""
+        return bool(self._at)
+
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+        """See `Asker.read`."""
+        if self._at or not seconds:
+            return None
+        query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
+        reply = self.router.read(query, None, waits=True)
+        return asked_of(reply) if reply else None
+
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """See `Asker.ask`. If the caller is cancelled, a write may still take effect."""
+        given = seconds_of(seconds, self.seconds, self.config)
+        query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
+        return asked_of(await self.router.ask(query, permit))

@@ -1,0 +1,225 @@
+"""Reads a result of any size in batches, with or without asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Final, NoReturn, Self
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.cursor import CursorBatch
+from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
+from raylite.policies.query import Answer, Rows, Statement, Value
+from raylite.router.execution.background import background
+from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.results import Asked, Meta, results_of
+from raylite.router.query.cursor import BatchFetcher
+from raylite.router.query.router import Router
+
+Batch = list[tuple[Value, ...]]
+
+_DECODER: Final = msgspec.msgpack.Decoder(Batch)
+
+
+def in_batches(statement: Statement) -> Statement:
+    """Return the statement with a request for a cursor if its result is large."""
+    return msgspec.structs.replace(statement, batch_bytes=limits.CURSOR_BATCH_BYTES)
+
+
+class LaterBatches:
+    """The batches that follow a first response. The cursor is closed when this object is garbage-collected.
+
+    Any failure, even an interrupt, is final, because the batch that was in transit may be lost.
+
+    Args:
+        router: The database's router.
+        answer: The first response, which names a cursor.
+        seconds: The time limit for each batch.
+        loop: The router's event loop.
+
+    Attributes:
+        is_complete: Whether the last batch was returned.
+    """
+
+    def __init__(
+        self, router: Router, answer: Answer, seconds: float, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._database, self._seconds, self._loop = router.name, seconds, loop
+        self._fetcher = BatchFetcher(router, answer.served_by, answer.cursor)
+        self._error: Error | None = None
+        self.is_complete = False
+        self._call_soon(self._fetcher.start)
+
+    def __del__(self) -> None:
+        self.close()
+
+    def note_use(self) -> None:
+        """Keep the cursor open, because the program is still reading an earlier batch."""
+        self._fetcher.is_used = True
+
+    def next_blocking(self) -> Batch:
+        """Return the next batch. The loop must be the background loop."""
+        self._check()
+        try:
+            wait = self._seconds + limits.THREAD_GRACE_SECONDS
+            return self._decode(background.run(self._fetcher.take(self._seconds), wait))
+        except BaseException as error:  # noqa: BLE001 - raised again
+            self._fail(error)
+
+    async def next(self) -> Batch:
+        """Return the next batch."""
+        self._check()
+        try:
+            return self._decode(await self._fetcher.take(self._seconds))
+        except BaseException as error:  # noqa: BLE001 - raised again
+            self._fail(error)
+
+    def close(self) -> None:
+        """Close the cursor without waiting for the server. Any thread may call this."""
+        self._call_soon(self._fetcher.close)
+
+    async def release(self) -> None:
+        """Close the cursor, and wait briefly for the server."""
+        await asyncio.shield(self._fetcher.close())
+
+    def _check(self) -> None:
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+
+    def _decode(self, batch: CursorBatch) -> Batch:
+        try:
+            rows = _DECODER.decode(batch.data)
+        except ValueError as error:
+            raise CursorLost(self._database, f"a batch of rows is damaged: {error}") from error
+        self.is_complete = batch.is_last
+        return rows
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        self.is_complete = False
+        self.close()
+        if isinstance(error, OutcomeUnknown):  # the background loop has ended or is blocked
+            self._error = CursorLost(self._database, error.reason)
+            raise self._error from None
+        self._error = (
+            error if isinstance(error, Error) else CursorLost(self._database, "a fetch was interrupted")
+        )
+        raise error
+
+    def _call_soon(self, callback: Callable[[], object]) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, so the cursor expires
+            self._loop.call_soon_threadsafe(callback)
+
+
+class _Stream(NotJson):
+    """The state that the blocking and the asyncio stream share."""
+
+    def __init__(self, router: Router, asked: Asked, seconds: float, loop: asyncio.AbstractEventLoop) -> None:
+        answer, first = asked.answer, asked.answer.results[0]
+        self._later = LaterBatches(router, answer, seconds, loop) if answer.cursor else None
+        self._first, self._is_closed = first.rows, False
+        empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
+        self.columns: tuple[str, ...] = first.columns
+        self.meta: Meta = results_of(empty, asked.round_trip_ms, asked.attempts)[0].meta
+
+    def __repr__(self) -> str:
+        return f"<{'closed ' if self._is_closed else ''}row stream with columns {self.columns!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling a row stream", "Pass the statement, and call `stream()` in the other process."
+        )
+
+    def _take_first(self) -> Batch:
+        if self._is_closed:
+            raise ParameterError("cannot read rows, because the stream is closed", "Run the statement again.")
+        first, self._first = self._first, []
+        return first
+
+    def _used(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
+        for row in batch:
+            self.note_use()
+            yield row
+
+    def note_use(self) -> None:
+        """Internal: keep the cursor open, because the program is still reading a batch."""
+        if self._later is not None:
+            self._later.note_use()
+
+
+class RowStream(_Stream):
+    """An iterator over the batches of one result, created by `Statement.stream`.
+
+    Each batch is a non-empty list of tuples. All batches come from one snapshot of the database. As a context manager,
+    the stream is closed at the end of the block. Use a stream from one thread at a time.
+
+    Attributes:
+        columns: The names of the columns, in order. A name can occur more than once.
+        meta: Metadata about the statement's execution, as of the first batch.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Batch:
+        if first := self._take_first():
+            return first
+        if self._later is None or self._later.is_complete:
+            raise StopIteration
+        return self._later.next_blocking()
+
+    def rows(self) -> Iterator[tuple[Value, ...]]:
+        """Return an iterator over the single rows of the remaining batches."""
+        for batch in self:
+            yield from self._used(batch)
+
+    def close(self) -> None:
+        """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
+        self._first, self._is_closed = [], True
+        if self._later is not None:
+            self._later.close()
+
+
+class AsyncRowStream(_Stream):
+    """The asyncio version of `RowStream`, for use with `async for` and `async with`.
+
+    Attributes:
+        columns: The names of the columns, in order. A name can occur more than once.
+        meta: Metadata about the statement's execution, as of the first batch.
+    """
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Batch:
+        if first := self._take_first():
+            return first
+        if self._later is None or self._later.is_complete:
+            raise StopAsyncIteration
+        return await self._later.next()
+
+    async def rows(self) -> AsyncIterator[tuple[Value, ...]]:
+        """Return an asynchronous iterator over the single rows of the remaining batches."""
+        async for batch in self:
+            for row in self._used(batch):
+                yield row
+
+    async def close(self) -> None:
+        """Stop the statement and discard the unread rows. See `RowStream.close`."""
+        self._first, self._is_closed = [], True
+        if self._later is not None:
+            await self._later.release()

@@ -1,0 +1,154 @@
+"""Validation and conversion of SQL, bound values and timeouts, before anything is sent."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any, Final, TypeVar
+
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
+from raylite.policies.sql.tokens import TokenKind, tokens_of
+from raylite.policies.sql.validation import check
+from raylite.router.execution.conversion import Bindable, to_value, type_name
+
+__all__ = [
+    "Bindable",
+    "Parameters",
+    "bound",
+    "checked",
+    "counted",
+    "listed",
+    "seconds_of",
+    "values",
+    "with_rows",
+]
+
+T = TypeVar("T")
+Parameters = Sequence[Bindable] | Mapping[str, Bindable]
+"""The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
+_PLAIN: Final = frozenset({int, float, str, bytes, type(None)})
+_CACHED_STATEMENTS: Final = 16
+"""The number of statements whose parameter names are kept, so that `with_rows` reads the SQL only once."""
+
+
+def values(given: Iterable[object]) -> tuple[Value, ...]:
+    """Convert values to SQLite types. Raise `ParameterError` for an unsupported type."""
+    return tuple([to_value(one, position) for position, one in enumerate(given, 1)])
+
+
+def bound(sql: str, params: Parameters) -> Statement:
+    """Validate a statement with its values and return it."""
+    if params.__class__ is not tuple and params.__class__ is not list:
+        params = _in_order(checked(Mode.RUN, sql).sql, params)
+    return checked(Mode.RUN, sql, values(params))
+
+
+def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
+    """Validate a statement or script and return it. Raise the same errors as the server would."""
+    if not isinstance(sql, str):
+        raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
+    statement = (
+        Statement(str(sql), params, is_own=True) if sql.__class__ is OwnSql else Statement(sql, params)
+    )
+    check(Query("", mode, (statement,), "", 0.0))
+    return statement
+
+
+def _in_order(sql: str, params: Any) -> tuple[Any, ...]:
+    """Return the values of a sequence, a NumPy row or a mapping in the order of the statement's parameters."""
+    if isinstance(params, Mapping):
+        names = _parameter_names(sql)
+        try:
+            return tuple([params[name] for name in names])
+        except KeyError as error:
+            raise ParameterError(f"no value was given for the parameter {error}") from None
+    if isinstance(params, Sequence) and not isinstance(params, str | bytes | bytearray | memoryview):
+        return tuple(params)
+    numpy = sys.modules.get("numpy")
+    if numpy and (isinstance(params, numpy.void) or (isinstance(params, numpy.ndarray) and params.ndim)):
+        return tuple(params)
+    raise ParameterError(
+        f"the parameters must be a sequence of values or a mapping, not {type_name(params)}",
+        "For a single value, write `(value,)` or `[value]`.",
+    )
+
+
+@lru_cache(_CACHED_STATEMENTS)
+def _parameter_names(sql: str) -> tuple[str, ...]:
+    """Return the names of the parameters in the order of their first use, which is how SQLite numbers them."""
+    markers = dict.fromkeys(text for _, text, _ in tokens_of(sql, TokenKind.PARAMETER))
+    if any(marker.startswith("?") for marker in markers):
+        raise ParameterError(
+            "a mapping cannot supply the value for a `?` parameter",
+            "Pass a sequence, or use `:name` parameters.",
+        )
+    return tuple(marker[1:] for marker in markers)
+
+
+def with_rows(sql: str, rows: Iterable[object]) -> Statement:
+    """Validate a statement with many rows of values and return it. Raise the same errors as the server would.
+
+    The statement has no rows if `rows` is empty. The server rejects such a statement.
+    """
+    text, given = checked(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
+    for row in rows:
+        try:
+            given.append(row if row.__class__ is tuple else _in_order(text, row))
+        except ParameterError as error:
+            raise _in_row(len(given) + 1, error) from None
+    if not _PLAIN.issuperset(map(type, chain.from_iterable(given))):
+        for at, row in enumerate(given):
+            try:
+                given[at] = values(row)
+            except ParameterError as error:
+                raise _in_row(at + 1, error) from None
+    statement = Statement(text, (), tuple(given))
+    if given:
+        check(Query("", Mode.MANY, (statement,), "", 0.0))
+    return statement
+
+
+def _in_row(number: int, error: ParameterError) -> ParameterError:
+    return ParameterError(f"row {number}: {error.message}", error.advice)
+
+
+def seconds_of(timeout: object, default: float, config: Config) -> float:
+    """Return a timeout in seconds, or `default` for None.
+
+    Raises:
+        ParameterError: The timeout is not a positive number.
+        LimitExceeded: The timeout is greater than `config.max_query_seconds`.
+    """
+    if timeout is None:
+        return default
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout > 0:
+        raise ParameterError(f"the timeout must be a positive number of seconds, not {timeout!r}")
+    if timeout > config.max_query_seconds:
+        raise LimitExceeded(
+            "the timeout argument", timeout, config.max_query_seconds, "seconds", "Use a shorter timeout."
+        )
+    return float(timeout)
+
+
+def listed(statements: Iterable[T]) -> Iterable[T]:
+    """Return the statements of a batch. Raise `ParameterError` for a single statement that is not in a list."""
+    if isinstance(statements, str) or not isinstance(statements, Iterable):
+        raise ParameterError(
+            f"a batch must be a list of statements, not {type_name(statements)}",
+            "To run an SQL script, use `exec`.",
+        )
+    return statements
+
+
+def counted(texts: Sequence[Statement]) -> tuple[Statement, ...]:
+    """Return the statements of a batch. Raise `ParameterError` for none, and `LimitExceeded` for too many."""
+    if not texts:
+        raise ParameterError("the batch contains no statements")
+    if len(texts) > limits.BATCH_STATEMENTS:
+        raise LimitExceeded("the batch", len(texts), limits.BATCH_STATEMENTS, "statements")
+    return tuple(texts)

@@ -1,0 +1,279 @@
+"""The results of queries, and their conversion from responses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, overload
+
+import msgspec
+
+from raylite.actors.stream.codec import from_failure
+from raylite.policies.errors import PartlyApplied, StatementError
+from raylite.policies.query import Answer, Rows, Value
+from raylite.router.execution import frames, previews
+from raylite.router.execution.json_encoding import encodes_as_object
+from raylite.router.execution.records import Record, record_class
+from raylite.router.query.ports import Reply
+
+if TYPE_CHECKING:
+    import pandas
+    import pyarrow
+
+Row = dict[str, Value]
+_Table = tuple[tuple[str, ...], list[tuple[Value, ...]]]
+
+
+@encodes_as_object
+class Timings(msgspec.Struct, frozen=True):
+    """The durations of a query, in milliseconds.
+
+    Attributes:
+        sql_duration_ms: The time that SQLite spent on the statement.
+        round_trip_ms: The duration of the whole request as the client measured it, including retries. All statements
+            of a batch have the same value.
+    """
+
+    sql_duration_ms: float
+    round_trip_ms: float
+
+
+@encodes_as_object
+class Meta(msgspec.Struct, frozen=True):
+    """Metadata about a statement's execution: where the statement ran, how long it took and what it changed.
+
+    Attributes:
+        served_by: The name of the primary or replica that served the statement, such as `replica:shop:weur`.
+        served_by_region: The region of the primary or replica that served the statement.
+        served_by_primary: Whether the primary served the statement.
+        timings: The time spent in SQLite and the duration of the whole request.
+        duration: The time that SQLite spent on the statement, in milliseconds.
+        changes: The number of rows inserted, updated or deleted, including by triggers and foreign key actions.
+        last_row_id: The rowid of the most recently inserted row. Rely on this value only after an `INSERT`.
+        changed_db: Whether the statement changed the database.
+        size_after: The size of the database after the statement, in bytes.
+        rows_read: An estimate of the number of rows read, or None if raylite has no estimate.
+        rows_written: An estimate of the number of rows written, or None if raylite has no estimate.
+        total_attempts: The number of times that the client sent the query. The value is 0 if the client read a local
+            replica's file directly.
+    """
+
+    served_by: str
+    served_by_region: str
+    served_by_primary: bool
+    timings: Timings
+    duration: float
+    changes: int
+    last_row_id: int
+    changed_db: bool
+    size_after: int
+    rows_read: int | None
+    rows_written: int | None
+    total_attempts: int
+
+
+@encodes_as_object
+class Result(msgspec.Struct, frozen=True, dict=True):
+    """The rows and metadata that one statement returned.
+
+    Iteration and indexing give each row as a `Record`, and `len` gives the number of rows. A result is always true,
+    even if it has no rows. In a notebook, a result shows its first rows as a table. FastAPI, Ray Serve, Flask
+    and pydantic encode a result as a JSON object with its three attributes, as D1 does.
+
+    Example:
+        ```python
+        result = db.execute("SELECT customer, qty FROM orders ORDER BY id")
+        assert result.columns == ("customer", "qty")
+        assert result.rows == [("ada", 3), ("grace", 5)]
+        assert [row["qty"] for row in result] == [3, 5]
+        ```
+
+    Attributes:
+        results: The rows, each as a dict from column name to value. If several columns share a name, the dict holds
+            the value of the last such column. `rows` has all columns.
+        meta: Metadata about the statement's execution.
+        success: Always true, because a failed statement raises an exception. The field exists to match D1.
+    """
+
+    results: list[Row]
+    meta: Meta
+    success: bool = True
+
+    # `columns` and `rows` are not fields, so that a result encodes to the same JSON object as in D1.
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the columns, in order, even if there are no rows. A name can occur more than once."""
+        return self._table[0]
+
+    @property
+    def rows(self) -> list[tuple[Value, ...]]:
+        """The rows, each as a tuple with one value for each name in `columns`."""
+        return self._table[1]
+
+    def fetchone(self) -> Record | None:
+        """Return the next row that has not been fetched, or None after the last row, as a DB-API cursor does.
+
+        Fetching does not affect iteration, `rows` or `results`.
+
+        Example:
+            ```python
+            (count,) = db.execute("SELECT count(*) FROM orders").fetchone()
+            assert count == 2
+            ```
+        """
+        return next(self._unfetched, None)
+
+    def fetchall(self) -> list[Record]:
+        """Return all rows that have not been fetched, as a DB-API cursor does."""
+        return list(self._unfetched)
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """Return the rows as a pandas data frame.
+
+        An integer column with NULLs has the nullable type `Int64`. A column of integers and reals has the type
+        `float64`, unless that would round an integer. Any other column with mixed types has the type `object`.
+
+        Raises:
+            ModuleNotFoundError: pandas is not installed.
+
+        Example:
+            ```python
+            frame = db.execute("SELECT customer, qty FROM orders").to_pandas()
+            assert frame["qty"].sum() == 8
+            ```
+        """
+        return frames.to_pandas(*self._table)
+
+    def to_arrow(self) -> pyarrow.Table:
+        """Return the rows as an Arrow table.
+
+        Each column has the type `int64`, `float64`, `string` or `binary`, or `null` if it has no values. A column of
+        integers and reals has the type `float64`.
+
+        Raises:
+            TypeError: A column has any other mix of types, or has reals and an integer beyond 2^53.
+            ModuleNotFoundError: pyarrow is not installed.
+
+        Example:
+            ```python
+            table = db.execute("SELECT customer, qty FROM orders").to_arrow()
+            assert table.num_rows == 2
+            ```
+        """
+        return frames.to_arrow(*self._table)
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        table: Any = self.to_arrow()  # the stubs leave the method untyped
+        return table.__arrow_c_stream__(requested_schema)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def __bool__(self) -> bool:
+        return True  # programs test `if result:` to tell a result from None
+
+    def __iter__(self) -> Iterator[Record]:
+        return map(record_class(self.columns), self.rows)
+
+    @overload
+    def __getitem__(self, index: int) -> Record: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Record]: ...
+    def __getitem__(self, index: int | slice) -> Record | list[Record]:
+        record = record_class(self.columns)
+        return [*map(record, self.rows[index])] if isinstance(index, slice) else record(self.rows[index])
+
+    def __repr__(self) -> str:
+        return f"<result: {previews.as_text(*self._table, self.meta.changes)}>"
+
+    def __rich_repr__(self) -> None:  # type: ignore[override]
+        """Make rich use `repr` instead of printing every row."""
+
+    def _repr_html_(self) -> str:
+        return previews.as_html(*self._table, self.meta.changes)
+
+    def __reduce__(self) -> tuple[Callable[..., Result], tuple[object, ...]]:
+        return _restored, (self.results, self.meta, self.success, self._table)
+
+    def __copy__(self) -> Result:
+        return _restored(self.results, self.meta, self.success, self._table)
+
+    @cached_property
+    def _table(self) -> _Table:
+        """The columns and rows. `results_of` sets them. A result that was decoded from JSON has only its dicts."""
+        return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
+
+    @cached_property
+    def _unfetched(self) -> Iterator[Record]:
+        return iter(self)
+
+
+def _restored(results: list[Row], meta: Meta, success: bool, table: _Table) -> Result:
+    result = Result(results, meta, success)
+    result.__dict__["_table"] = table
+    return result
+
+
+def nothing_sent() -> Result:
+    """Return the result of a call that had nothing to run, and so sent no request."""
+    return Result([], Meta("", "", False, Timings(0.0, 0.0), 0.0, 0, 0, False, 0, 0, 0, 0))
+
+
+def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:
+    """Return one `Result` for each statement of a response."""
+    found: list[Result] = []
+    for rows in answer.results:
+        did = rows.meta
+        meta = Meta(
+            answer.served_by, answer.region, answer.primary, Timings(did.duration_ms, round_trip_ms),
+            did.duration_ms, did.changes, did.last_row_id, did.changed_db, did.size_after, did.rows_read,
+            did.rows_written, attempts,
+        )  # fmt: skip
+        result = Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta)
+        result.__dict__["_table"] = rows.columns, rows.rows
+        found.append(result)
+    return found
+
+
+def as_lists(rows: Rows, *, column_names: bool) -> list[list[Value]]:
+    """Return the rows as lists, optionally after a list of the column names."""
+    head: list[list[Value]] = [list(rows.columns)] if column_names else []
+    return head + [list(row) for row in rows.rows]
+
+
+def first_of(rows: Rows, column: str | None) -> Row | Value:
+    """Return the first row, one value from that row, or None if there are no rows.
+
+    Raises:
+        StatementError: The column does not exist.
+        PartlyApplied: The column does not exist, but the statement has written.
+    """
+    if column is not None and column not in rows.columns:
+        names = ", ".join(map(repr, rows.columns))
+        present = f"its columns are {names}" if names else "the statement returns no columns"
+        missing = f"the result has no column {column!r}; {present}"
+        if rows.meta.changed_db:
+            raise PartlyApplied(
+                StatementError.__name__, missing, "The statement ran, and its writes remain in effect."
+            )
+        raise StatementError(missing)
+    if not rows.rows:
+        return None
+    found: Row = dict(zip(rows.columns, rows.rows[0], strict=True))
+    return found if column is None else found[column]
+
+
+class Asked(msgspec.Struct, frozen=True):
+    """A successful response. The fields are those of `Reply`. `attempts` is 0 for a read of a local file."""
+
+    answer: Answer
+    attempts: int
+    round_trip_ms: float
+
+
+def asked_of(reply: Reply) -> Asked:
+    """Return a successful response, or raise the error that the reply carries."""
+    if isinstance(reply.answer, Answer):
+        return Asked(reply.answer, reply.attempts, reply.round_trip_ms)
+    raise from_failure(reply.answer)

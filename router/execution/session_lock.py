@@ -1,0 +1,74 @@
+"""The lock that lets a session run one query at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.errors import (
+    Overloaded,
+    Unreachable,
+)
+
+
+class SessionLock:
+    """A first-in, first-out lock. Tasks on one event loop can wait for it. Other threads can only try to take it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._taken = threading.Lock()
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def try_acquire(self) -> bool:
+        """Take the lock if it is free and no task is waiting. Return whether it was taken."""
+        return not self._waiting and self._taken.acquire(blocking=False)
+
+    async def acquire(self, seconds: float) -> float:
+        """Wait at most `seconds` for the lock, and return the seconds that remain.
+
+        Raises:
+            Unreachable: The wait timed out.
+            Overloaded: Too many tasks are waiting.
+        """
+        deadline = boottime() + seconds
+        if len(self._waiting) >= limits.WAITING_QUERIES:
+            raise Overloaded(
+                f"the session's queue is full ({limits.WAITING_QUERIES:,} queries are waiting)",
+                limits.WAITING_QUERIES,
+                "Wait for earlier queries to finish, or spread the queries over several sessions.",
+            )
+        self._loop = asyncio.get_running_loop()
+        mine = self._loop.create_future()
+        self._waiting.append(mine)
+        self._pass_on()  # another thread may have just released the lock
+        try:
+            async with asyncio.timeout(seconds):
+                await asyncio.shield(mine)
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if mine.done():
+                self.release()
+            else:
+                self._waiting.remove(mine)
+            if isinstance(error, TimeoutError):
+                raise Unreachable(
+                    f"database {self._name!r}",
+                    "the query timed out waiting for an earlier query in the same session",
+                    "Try again, or use a separate session for each concurrent query.",
+                ) from None
+            raise
+        return max(0.0, deadline - boottime())
+
+    def release(self) -> None:
+        """Release the lock. Any thread may call this method."""
+        self._taken.release()
+        if self._waiting and self._loop is not None:
+            self._loop.call_soon_threadsafe(self._pass_on)
+
+    def _pass_on(self) -> None:
+        """Give the lock to the first waiting task, if the lock is free."""
+        if self._waiting and self._taken.acquire(blocking=False):
+            self._waiting.popleft().set_result(None)

@@ -1,0 +1,243 @@
+"""The order of a session's queries, and the resolution of its in-doubt writes."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.authorizer import changes_rows
+from raylite.actors.stream.codec import from_failure
+from raylite.policies.errors import (
+    BookmarkError,
+    DatabaseNotFound,
+    KeyForgotten,
+    NotAllowed,
+    OutcomeUnknown,
+    Unreachable,
+)
+from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement
+from raylite.policies.session import FIRST_PRIMARY, SessionState
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.results import (
+    Asked,
+    asked_of,
+)
+from raylite.router.execution.session_lock import SessionLock
+from raylite.router.query.ports import Reply
+from raylite.router.query.request import Request
+from raylite.router.query.router import Router
+from raylite.router.query.write import WritePermit
+
+
+class SessionAsker:
+    """Runs a session's queries one at a time, in the order of the calls.
+
+    A query holds the session lock until its outcome is known or its deadline has passed, even if its caller was
+    cancelled.
+
+    Attributes:
+        state: What the session has seen. Its bookmark never moves back.
+        doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
+        recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
+        abandoned: The reply to the latest query whose caller was cancelled. It shows whether that query took effect.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        database_id: str,
+        seconds: float,
+        state: SessionState,
+        dialect: Dialect = Dialect.RAYLITE,
+        *,
+        only_reads: bool = False,
+    ) -> None:
+        self.router, self.database_id, self.seconds = router, database_id, seconds
+        self.state, self._dialect, self._only_reads = state, dialect, only_reads
+        self.config = router.config
+        self.doubts: dict[bytes, Query] = {}
+        self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
+        self.abandoned: asyncio.Future[Reply] | None = None
+        self._lock = SessionLock(router.name)
+        self._foreign: BookmarkError | None = None
+        self._seeing = threading.Lock()
+
+    def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
+        """Pickle what a copy in another process needs to see everything that this session has seen.
+
+        The in-doubt writes travel without their SQL, and the copy resolves them before its first query. They are read
+        before the bookmark, because another thread advances the bookmark before it removes a resolved write.
+        """
+        doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
+        arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
+        rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
+        return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
+
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+        """See `Asker.read`. D1 queries come from remote users, so they never run in this process."""
+        if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
+            return None
+        try:
+            state = self.state
+            query = Query(
+                self.database_id, mode, statements, state.text, seconds, state.needs_primary,
+                only_reads=self._only_reads, recalls=self.recalls, expect_read=True,
+            )  # fmt: skip
+            reply = self.router.read(query, state.bookmark, waits=seconds > 0)
+            if reply is not None:
+                self.saw(reply.answer.bookmark)
+            return None if reply is None or self._foreign else asked_of(reply)
+        finally:
+            self._lock.release()
+
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """See `Asker.ask`.
+
+        A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
+        the query if it is a long one, and the session's next query waits for the outcome.
+        """
+        left = seconds_of(seconds, self.seconds, self.config)
+        read = self.read(mode, statements, 0.0)
+        if read is not None:
+            return read
+        return asked_of(await self.submit(Query, mode, statements, left, permit))
+
+    async def submit(
+        self,
+        build: Callable[..., Query],
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        left: float,
+        permit: WritePermit | None,
+    ) -> Reply:
+        """As `ask`, but return a failure as a reply. `build` creates the query from the fields of `Query`."""
+        if not self._lock.try_acquire():
+            left = await self._lock.acquire(left)
+        if self.doubts:
+            try:
+                left = await self.settle(left)
+            except BaseException:  # a cancellation, too
+                self._lock.release()
+                raise
+        state = self.state
+        query = build(
+            self.database_id, mode, statements, state.text, left, state.needs_primary,
+            dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
+        )  # fmt: skip
+        try:
+            request = self.router.begin(query, permit)
+        except BaseException:
+            self._lock.release()
+            raise
+        request.reply.add_done_callback(partial(self._ended, request))
+        try:
+            reply = await asyncio.shield(request.reply)
+        except asyncio.CancelledError:
+            if request.query.key and not request.reply.done():
+                self.lose(request.query)
+            request.cancel()
+            self.abandoned = request.reply
+            raise
+        if self._foreign is not None and isinstance(reply.answer, Answer):
+            raise self._foreign
+        return reply
+
+    def read_query(self, statement: Statement, seconds: float) -> Query:
+        """Return a read with the session's dialect, permissions and counters, but without its bookmark."""
+        return Query(
+            self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self._dialect,
+            only_reads=self._only_reads, recalls=self.recalls,
+        )  # fmt: skip
+
+    def see(self, bookmark: str) -> None:
+        """See `SessionState.see`. An empty bookmark has no effect."""
+        with self._seeing:
+            self.state = self.state.see(bookmark)
+
+    async def settle(self, seconds: float) -> float:
+        """Have the primary resolve the in-doubt writes, and return the seconds that remain.
+
+        Afterwards, each write has either been committed or can never run.
+
+        Raises:
+            Unreachable: The primary did not respond in time.
+        """
+        until = boottime() + seconds
+        for key, lost in [*self.doubts.items()]:
+            await self._settle(lost, max(0.001, until - boottime()))
+            self.doubts.pop(key, None)
+        return max(0.001, until - boottime())
+
+    async def _settle(self, lost: Query, seconds: float) -> None:
+        asked = Query(
+            self.database_id, Mode.SETTLE, (Statement(""),), "", seconds, primary=True, key=lost.key,
+            since=lost.since, repeated=True,
+        )  # fmt: skip
+        try:
+            self.saw((await self.router.ask(asked)).answer.bookmark)
+        except OutcomeUnknown as error:
+            match error.__cause__:
+                case KeyForgotten():  # the primary rejects every late attempt at this write too
+                    self.see(FIRST_PRIMARY)
+                case DatabaseNotFound():  # a deleted database applies no writes
+                    return
+                case NotAllowed() as left:
+                    raise left from None
+                case _:
+                    reason = "this query was not run, because the outcome of the session's earlier write is unknown"
+                    advice = "Try this query again in the same session when the primary responds."
+                    raise Unreachable(f"database {self.router.name!r}", reason, advice) from error
+
+    def lose(self, query: Query) -> None:
+        """Record a write whose outcome is unknown."""
+        if query.key:
+            self.doubts[query.key] = query
+        else:  # a script has no key, so its outcome cannot be resolved
+            self.see(FIRST_PRIMARY)
+
+    def _ended(self, request: Request, reply: asyncio.Future[Reply]) -> None:
+        """Record a query's outcome and release the session lock."""
+        if not reply.cancelled():
+            failed = reply.exception()
+            if failed is None:
+                answer = reply.result().answer
+                self.saw(answer.bookmark)
+                if isinstance(answer, Failure):
+                    failed = from_failure(answer)
+                elif answer.wrote and self.recalls:
+                    self.recalls = recalled(request.query, answer, self.recalls)
+            if isinstance(failed, OutcomeUnknown):
+                self.lose(request.query)
+            elif self.doubts:  # the caller was cancelled, but the outcome is now known
+                self.doubts.pop(request.query.key, None)
+        self._lock.release()
+
+    def saw(self, bookmark: str) -> None:
+        """Advance the session to a response's bookmark."""
+        try:
+            with self._seeing:
+                self.state = self.state.advance(bookmark)
+        except BookmarkError as error:
+            self._foreign = error
+
+
+def recalled(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
+    """Return the values of `last_insert_rowid()` and `changes()` after a query. See `Query.recalls`."""
+    row_id, changes = before
+    for statement, rows in zip(query.statements, answer.results, strict=False):
+        row_id = rows.meta.last_row_id
+        reads = rows.columns and statement.sql.lstrip()[:4].upper() == "WITH"
+        if rows.meta.own_changes or (changes_rows(statement.sql) and not reads):
+            changes = rows.meta.own_changes
+    return row_id, changes

@@ -1,0 +1,83 @@
+"""Runs the queries of a function through the pipe to its primary."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TypeVar, cast
+
+from raylite.actors.features.calls.protocol import Invoke, Step
+from raylite.actors.stream.codec import from_failure
+from raylite.policies.config import Config
+from raylite.policies.errors import ParameterError
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement
+from raylite.router.client.sessions import TransactionAsker
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.results import Asked
+from raylite.router.execution.session_order import recalled
+from raylite.router.query.router import Router
+from raylite.router.query.write import WritePermit
+
+T = TypeVar("T")
+
+
+class FunctionAsker(TransactionAsker):
+    """The transaction of one call. Every query blocks the calling thread, so no coroutine here is ever suspended.
+
+    Attributes:
+        ending: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after the function.
+        recalls: See `Query`.
+    """
+
+    def __init__(
+        self, invoke: Invoke, config: Config, exchange: Callable[[FunctionAsker, Step], Answer | Failure]
+    ) -> None:
+        self.database_name, self.database_id, self.config = invoke.database, invoke.database_id, config
+        self.router = cast("Router", None)  # only cursors need one, and a function gets all rows at once
+        self.recalls, self._exchange = invoke.recalls, exchange
+        self.ending: Mode | None = None
+        self.is_over = False
+
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
+        """Run any query, even a write."""
+        answer = self._exchange(self, Step(mode, statements, seconds, self.recalls))
+        if isinstance(answer, Failure):
+            raise from_failure(answer)
+        if answer.wrote:
+            self.recalls = recalled(Query("", mode, statements, "", 0.0), answer, self.recalls)
+        return Asked(answer, 1, 0.0)
+
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """See `Asker.ask`."""
+        return self.read(mode, statements, seconds_of(seconds, self.config.max_query_seconds, self.config))
+
+    def check_open(self) -> None:
+        """Raise `ParameterError` if the transaction is over."""
+        if self.is_over:
+            raise ParameterError(
+                "a transaction cannot be used after its commit or rollback, or after its function has returned"
+            )
+
+    async def commit(self, seconds: float | None) -> None:
+        """See `ending`."""
+        self.check_open()
+        self.ending, self.is_over = Mode.COMMIT, True
+
+    def roll_back(self) -> None:
+        """See `ending`."""
+        if not self.is_over:
+            self.ending, self.is_over = Mode.ROLLBACK, True
+
+
+def run_unsuspended(work: Coroutine[object, object, T]) -> T:
+    """Run a coroutine that awaits only a `FunctionAsker`, without an event loop."""
+    try:
+        work.send(None)
+    except StopIteration as stopped:
+        return cast("T", stopped.value)
+    raise AssertionError("the queries of a function never suspend")

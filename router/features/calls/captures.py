@@ -1,0 +1,107 @@
+"""Detects changes to what a function has captured, so that its pickle can be cached.
+
+A pickle includes a function's closure, its defaults and the globals that it uses. The caller can change those between
+calls, and the function can change its own copy. Comparing them is many times faster than pickling them again.
+"""
+
+from __future__ import annotations
+
+import dis
+import logging
+import re
+from functools import lru_cache, partial
+from operator import is_
+from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, ModuleType
+from typing import Any, Final
+
+import cloudpickle
+
+from raylite.router.features.calls.ownership import is_own, module_of
+
+Captures = list[object]
+"""Every object that a function's pickle contains. Holding them keeps their identities unique."""
+
+CACHED_FUNCTIONS: Final = 256
+_OBJECTS: Final = 250
+"""A function that captures more objects is pickled for each call."""
+_IMMUTABLE: Final = frozenset(
+    (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
+) | {re.Pattern, logging.Logger}
+"""Types whose pickle cannot change. A logger's pickle has only its name."""
+_COLLECTIONS: Final = frozenset((tuple, list, set, frozenset))
+_GLOBAL_OPERATIONS: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
+_UNBOUND: Final = object()
+
+
+def captures_of(function: object) -> Captures | None:
+    """Return what a function has captured, or None if a change to that could go unnoticed."""
+    if cloudpickle.list_registry_pickle_by_value():  # even installed modules may then be part of the pickle
+        return None
+    found: Captures = []
+    pending: list[Any] = [function]
+    positions: dict[int, int] = {}
+    while pending:
+        value = pending.pop()
+        kind = type(value)
+        if kind in _IMMUTABLE or _is_installed(value):
+            found.append(value)
+        elif id(value) in positions:
+            found += _UNBOUND, positions[id(value)]
+        else:
+            parts = _parts(value)
+            if parts is None or len(found) + len(pending) + len(parts) > _OBJECTS:
+                return None
+            positions[id(value)] = len(found)
+            # Two classes with the same content differ, because results and exceptions refer to them.
+            found += value if kind is type else kind, len(parts)
+            pending += parts
+    return found
+
+
+def are_same(one: Captures | None, other: Captures | None) -> bool:
+    """Return whether two results of `captures_of` stand for the same pickle."""
+    return one is not None and other is not None and len(one) == len(other) and all(map(is_, one, other))
+
+
+def _is_installed(value: Any) -> bool:
+    """Return whether a pickle only names the value."""
+    if isinstance(value, ModuleType):
+        return not is_own(value) and value.__spec__ is not None
+    if not isinstance(value, FunctionType | BuiltinFunctionType | type):
+        return False
+    module = module_of(value)
+    return module is not None and vars(module).get(value.__qualname__) is value and not is_own(module)
+
+
+def _parts(value: Any) -> list[Any] | None:
+    """Return the objects that a value consists of, or None for an unknown type."""
+    kind = type(value)
+    if kind is FunctionType:
+        code, names = value.__code__, value.__globals__
+        parts = [code, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ or None]
+        parts += [names.get(name, _UNBOUND) for name in _global_names(code)]
+        try:
+            return parts + [cell.cell_contents for cell in value.__closure__ or ()]
+        except ValueError:  # an empty cell
+            return None
+    if kind in _COLLECTIONS:
+        return [*value] if len(value) < _OBJECTS else None
+    if kind is dict:
+        return [*value, *value.values()] if len(value) < _OBJECTS else None
+    if kind is type:
+        members = vars(value)
+        return [*value.__bases__, *members, *members.values()]
+    if kind is partial:
+        return [value.func, value.args, value.keywords]
+    if kind is staticmethod or kind is classmethod:
+        return [value.__func__]
+    return None
+
+
+@lru_cache(4 * CACHED_FUNCTIONS)
+def _global_names(code: CodeType) -> tuple[str, ...]:
+    names = {one.argval for one in dis.get_instructions(code) if one.opname in _GLOBAL_OPERATIONS}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names.update(_global_names(constant))
+    return tuple(sorted(names))

@@ -1,0 +1,143 @@
+"""Pickles functions and arguments for the primary's node, and results and exceptions for the way back."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import threading
+import uuid
+from collections.abc import Callable
+from functools import lru_cache
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import cloudpickle
+
+from raylite.policies.errors import NotAllowed
+from raylite.policies.features.calls import CONNECTING_IN_FUNCTION
+from raylite.router.features.calls.ownership import is_own, module_of
+from raylite.router.query.router import Router
+
+PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
+"""Values that need no cloudpickle."""
+_CACHE_WRAPPER: Final = type(lru_cache(len))
+_registry_lock: Final = threading.Lock()
+_sent_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_sent_classes: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
+_received_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_initial_names: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
+"""The attributes that each received class had before the pickle filled it."""
+
+
+def dump_request(value: object, *, with_own_code: bool) -> bytes:
+    """Pickle a function or its arguments. Raise `NotAllowed` if they include a database handle.
+
+    With `with_own_code`, the pickle contains what it uses of the program's own modules, instead of naming them.
+    """
+    file = io.BytesIO()
+    _RequestPickler(file, with_own_code).dump(value)
+    return file.getvalue()
+
+
+def dump_response(value: object) -> bytes:
+    """Pickle a function's result or exception."""
+    if type(value) in PLAIN_TYPES:
+        return pickle.dumps(value)
+    file = io.BytesIO()
+    _ResponsePickler(file).dump(value)
+    return file.getvalue()
+
+
+class _RequestPickler(cloudpickle.Pickler):
+    def __init__(self, file: io.BytesIO, with_own_code: bool) -> None:
+        super().__init__(file)
+        self._with_own_code = with_own_code
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, Router):
+            raise NotAllowed(*CONNECTING_IN_FUNCTION)
+        if isinstance(value, MethodType | BuiltinMethodType):
+            return _reduce_method(value)
+        if isinstance(value, CodeType):  # since 3.1.3, cloudpickle drops the file name that tracebacks need
+            return _code_in_file, (value.co_filename, *self.dispatch_table[CodeType](value))
+        if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _CACHE_WRAPPER):
+            return NotImplemented
+        module = value if isinstance(value, ModuleType) else module_of(value)
+        if module is None or not (self._with_own_code and is_own(module)):
+            reduced = super().reducer_override(value)
+        elif isinstance(value, _CACHE_WRAPPER):
+            parameters = value.cache_parameters()
+            return _cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
+        else:
+            reduced = self._reduce_by_value(value, module)
+        if (
+            isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2
+        ):  # a class with its content
+            token = _sent_tokens.setdefault(value, uuid.uuid4().hex)
+            _sent_classes[token] = value
+            return _received_class, (token, *reduced[:2]), *reduced[2:]
+        return reduced
+
+    def _reduce_by_value(self, value: Any, module: ModuleType) -> Any:
+        # cloudpickle's registry applies to the whole process, so the module is in it only for this one decision.
+        with _registry_lock:
+            is_registered = module.__name__ in cloudpickle.list_registry_pickle_by_value()
+            if not is_registered:
+                cloudpickle.register_pickle_by_value(module)
+            try:
+                reduce = self.dispatch_table.get(type(value)) or super().reducer_override
+                return reduce(value)
+            finally:
+                if not is_registered:
+                    cloudpickle.unregister_pickle_by_value(module)
+
+
+class _ResponsePickler(cloudpickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        # By value, loading would overwrite the methods of the caller's class with copies that have other globals.
+        if isinstance(value, type) and (token := _received_tokens.get(value)) is not None:
+            return _sent_class, (token,)
+        if isinstance(value, BaseException):
+            kind = type(value)
+            # By default, loading calls `__init__` with the message, which few constructors expect.
+            if kind.__reduce__ is BaseException.__reduce__ and isinstance(kind.__init__, FunctionType):
+                return _exception, (kind, value.args), vars(value)
+        return super().reducer_override(value)
+
+
+def _reduce_method(method: Any) -> Any:
+    """Name a method that an installed module offers as a function, such as `random.randint`.
+
+    A copy would include the state of the caller's generator, and so give the same numbers in every call.
+    """
+    owner, name = method.__self__, getattr(method, "__name__", "")
+    module = None if isinstance(owner, ModuleType) else module_of(type(owner))
+    if module is not None and vars(module).get(name) is method and not is_own(module):
+        return getattr, (module, name)
+    return NotImplemented
+
+
+def _code_in_file(file: str, create: Callable[..., CodeType], arguments: tuple[object, ...]) -> CodeType:
+    return create(*arguments).replace(co_filename=file)
+
+
+def _received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
+    created = create(*arguments)
+    # cloudpickle returns the class of an earlier call if that still exists, with whatever the call added to it.
+    for name in vars(created).keys() - _initial_names.setdefault(created, frozenset(vars(created))):
+        type.__delattr__(created, name)
+    _received_tokens[created] = token
+    return created
+
+
+def _sent_class(token: str) -> type:
+    return _sent_classes[token]
+
+
+def _exception(kind: type[BaseException], arguments: tuple[object, ...]) -> BaseException:
+    return BaseException.__new__(kind, *arguments)
+
+
+def _cached(function: Callable[..., object], size: int | None, typed: bool) -> object:
+    return lru_cache(size, typed)(function)

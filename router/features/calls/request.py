@@ -1,0 +1,160 @@
+"""The caller's side of `call`: turns a function into a request, and the response into a result or an exception."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import pickle
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raylite.actors.stream.codec import from_failure
+from raylite.policies import limits
+from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
+from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned, label
+from raylite.policies.query import Answer, Mode, Statement
+from raylite.router.execution.after_commit import denial_in
+from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.conversion import type_name
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.session_order import SessionAsker
+from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
+from raylite.router.features.calls.pickling import PLAIN_TYPES, dump_request
+from raylite.router.query.ports import Reply
+from raylite.router.query.write import WritePermit
+
+_CACHED_CODE_BYTES: Final = 256 << 10
+_NAME_CHARACTERS: Final = 200
+_DIGEST_BYTES: Final = 16
+
+
+class _Code(NamedTuple):
+    pickled: bytes
+    digest: bytes
+    captures: Captures | None = None
+
+
+_cache: Final[dict[int, _Code]] = {}
+"""The latest pickle of each function, by the identity of its code object."""
+
+
+class FunctionCall:
+    """A function with its arguments, as they were when the object was created.
+
+    Raises:
+        ParameterError: The function is not callable or is a generator, or something cannot be pickled.
+        NotAllowed: The function or an argument includes a database handle.
+        LimitExceeded: The pickles are too large.
+    """
+
+    def __init__(self, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
+        if not callable(function):
+            raise ParameterError(
+                f"`call` needs a function, not {type_name(function)}", "To run SQL, use `execute` or `batch`."
+            )
+        inner = function.func if isinstance(function, partial) else function
+        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[:_NAME_CHARACTERS]
+        try:
+            self._code = self._cached_code(function, id(getattr(inner, "__code__", None)))
+            self._arguments = self._dump_arguments(arguments, with_own_code=True)
+        except _Unpicklable:  # such as a global lock, which is no obstacle if the node can import the module
+            try:
+                self._code = self._dump_function(function, with_own_code=False)
+                self._arguments = self._dump_arguments(arguments, with_own_code=False)
+            except _Unpicklable as error:
+                advice = "Pass plain data, and create objects such as files, locks and clients inside the function."
+                raise ParameterError(str(error), advice) from error.__cause__
+        size = len(self._code.pickled) + len(self._arguments)
+        if size > limits.CALL_BYTES:
+            what = f"the pickled size of the function {self._name} with its arguments"
+            raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
+
+    async def send(self, asker: Asker, seconds: float | None, permit: WritePermit | None = None) -> Reply:
+        """Run the call on the primary. See `Asker.ask`."""
+        assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
+        left, statements = seconds_of(seconds, asker.seconds, asker.config), (Statement(label(self._name)),)
+        code = self._code
+        build = partial(Call, code=code.pickled, digest=code.digest, arguments=self._arguments, python=PYTHON)
+        if isinstance(asker, SessionAsker):
+            return await asker.submit(build, Mode.RUN, statements, left, permit)
+        return await asker.router.ask(build(asker.database_id, Mode.RUN, statements, "", left, True), permit)
+
+    def result(self, reply: Reply) -> Any:
+        """Print the function's output, and return its result or raise its exception."""
+        answer = reply.answer
+        if not isinstance(answer, Answer):
+            error = from_failure(answer)
+            if isinstance(answer, CallFailure):
+                _print(answer.returned)
+                if (raised := _exception(answer.returned.pickled)) is not None:
+                    if error.may_have_applied and denial_in(raised) is not None:
+                        raise error from raised
+                    raise raised from error
+            raise error
+        returned = Returned.from_rows(answer.results[0])
+        _print(returned)
+        try:
+            return pickle.loads(returned.pickled)
+        except Exception as error:
+            reason = f"returned a result that this process cannot unpickle: {type(error).__name__}: {error}"
+            if answer.wrote:
+                cause = f"the function {self._name} {reason}"
+                raise PartlyApplied(type(error).__name__, cause, "Its writes were committed.") from error
+            raise FunctionError(self._name, reason) from error
+
+    def _cached_code(self, function: Callable[..., object], key: int) -> _Code:
+        captures, known = captures_of(function), _cache.get(key)
+        if known is not None and are_same(known.captures, captures):
+            return known
+        code = self._dump_function(function, with_own_code=True)._replace(captures=captures)
+        # Another thread may have changed a captured value in the meantime.
+        if len(code.pickled) <= _CACHED_CODE_BYTES and are_same(captures, captures_of(function)):
+            if len(_cache) >= CACHED_FUNCTIONS:
+                _cache.clear()
+            _cache[key] = code
+        return code
+
+    def _dump_function(self, function: Callable[..., object], *, with_own_code: bool) -> _Code:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ParameterError(
+                f"the function {self._name} is a generator, which would run only after its transaction has ended",
+                "Return a list instead.",
+            )
+        pickled = _dump(f"the function {self._name}", function, with_own_code)
+        return _Code(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
+
+    def _dump_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
+        if PLAIN_TYPES.issuperset(map(type, arguments)):
+            return pickle.dumps(arguments)
+        return _dump(f"the arguments of the function {self._name}", arguments, with_own_code)
+
+
+class _Unpicklable(Exception):
+    pass
+
+
+def _dump(what: str, value: object, with_own_code: bool) -> bytes:
+    try:
+        return dump_request(value, with_own_code=with_own_code)
+    except NotAllowed:
+        raise
+    except Exception as error:  # a class can raise anything while it is pickled
+        raise _Unpicklable(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
+
+
+def _exception(pickled: bytes) -> Exception | None:
+    """Return the function's exception, if this process can load it."""
+    with contextlib.suppress(Exception):
+        if pickled and isinstance(found := pickle.loads(pickled), Exception):
+            return found
+    return None
+
+
+def _print(returned: Returned) -> None:
+    for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
+        if data and stream is not None:
+            with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit
+                stream.write(data.decode(errors="replace"))

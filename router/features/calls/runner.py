@@ -1,0 +1,208 @@
+"""Loads and runs one function after the other, in the function's process."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import pickle
+import threading
+import traceback
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raylite.actors.features.calls.protocol import (
+    QUICK_SECONDS,
+    Channel,
+    Finished,
+    Invoke,
+    Printed,
+    Step,
+    ToProcess,
+)
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.query import Answer, Failure, Mode
+from raylite.router.client.sessions import AsyncTransaction
+from raylite.router.client.sync.transaction import Transaction
+from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
+from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
+from raylite.router.features.calls.pickling import dump_response
+
+_MESSAGE_CHARACTERS: Final = 1000
+_TRACEBACK_CHARACTERS: Final = 8000
+_EXCEPTION_BYTES: Final = 1 << 20
+_CACHED_CODE_BYTES: Final = 256 << 10
+_INSTALL: Final = (
+    "Install the module on every node: raylite's actors do not have your job's `runtime_env`. Code from your own "
+    "modules travels with the function, unless the function imports it in its body or it cannot be pickled."
+)
+
+
+class FunctionTransaction(Transaction):
+    """The `tx` argument of a function. Its commit or rollback takes effect when the function ends."""
+
+    def __del__(self) -> None:
+        """Do nothing, because the primary ends the transaction."""
+
+    def commit(self, *, timeout: float | None = None) -> None:
+        """Keep the writes even if the function raises an exception later."""
+        run_unsuspended(self._inner.commit(timeout=timeout))
+
+    def rollback(self) -> None:
+        """Discard the writes even if the function returns."""
+        self._inner.leave()
+
+
+class _Loaded(NamedTuple):
+    function: Callable[..., Any]
+    is_async: bool
+    captures: Captures | None
+
+
+class _Failed(Exception):
+    """The fields are the reason and the advice of a `FunctionError`."""
+
+
+class Runner:
+    """Runs functions for the primary at the other end of a channel. A function's threads may share its transaction."""
+
+    def __init__(self, channel: Channel[ToProcess], config: Config) -> None:
+        self._channel, self._config = channel, config
+        self._lock = threading.RLock()
+        self._cache: dict[bytes, _Loaded] = {}
+        self._output_room = -1
+        self._offered: Invoke | None = None
+
+    def serve(self, run: Callable[[Invoke], Finished]) -> None:
+        """Pass each call to `run`, which wraps `Runner.run`, until the channel fails."""
+        while isinstance(invoke := self._offered or self._channel.receive(), Invoke):
+            self._offered, began = None, boottime()
+            finished = run(invoke)
+            is_usual = not (
+                finished.failure or finished.is_last or len(finished.pickled) > limits.OUTCOME_BYTES
+            )
+            if self._offered is not None and is_usual and boottime() < began + QUICK_SECONDS:
+                finished = msgspec.structs.replace(finished, continues=True)
+            else:
+                self._offered = None  # the primary may end the group
+            self._channel.send(finished)
+            del invoke, finished  # they may be large, and the next call far off
+
+    def run(self, invoke: Invoke) -> Finished:
+        """Run a function. Return the message that tells the primary how it ended."""
+        asker = FunctionAsker(invoke, self._config, self._exchange)
+        self._output_room = limits.CALL_OUTPUT_BYTES
+        try:
+            try:
+                pickled = self._call(invoke, asker)
+            finally:
+                with self._lock:  # waits for a query of another thread
+                    asker.is_over, self._output_room = True, -1
+        except _Failed as failed:
+            reason, advice = failed.args
+            failure = reason, _traceback(failed.__cause__), advice
+            return Finished(b"", asker.ending is Mode.COMMIT, asker.recalls, failure)
+        except MemoryError:
+            return Finished(b"", False, asker.recalls, ("ran out of memory", "", ""), is_out_of_memory=True)
+        except BaseException as error:  # noqa: BLE001 - it belongs to the caller
+            failure = f"raised {_describe(error)}", _traceback(error), _advice(error)
+            return Finished(_dump_exception(error), asker.ending is Mode.COMMIT, asker.recalls, failure)
+        return Finished(pickled, asker.ending is not Mode.ROLLBACK, asker.recalls)
+
+    def print(self, data: bytes, *, is_stderr: bool) -> None:
+        """Send output of the running function. The primary reports that it discarded what exceeds the limit."""
+        with self._lock:
+            if self._output_room >= 0:
+                self._channel.send(Printed(data[: self._output_room + 1], is_stderr))
+                self._output_room -= len(data)
+
+    def _exchange(self, asker: FunctionAsker, step: Step) -> Answer | Failure:
+        with self._lock:
+            asker.check_open()
+            self._channel.send(step)
+            while isinstance(response := self._channel.receive(), Invoke):
+                self._offered = response
+            if isinstance(response, Failure):  # the transaction may be lost
+                self._offered = None
+        return response
+
+    def _call(self, invoke: Invoke, asker: FunctionAsker) -> bytes:
+        try:
+            loaded, arguments = self._load(invoke), pickle.loads(invoke.arguments)
+        except MemoryError:
+            raise
+        except Exception as error:
+            raise _Failed(
+                f"cannot be loaded on the primary's node: {_describe(error)}", _advice(error)
+            ) from error
+        inner = AsyncTransaction(asker)
+        if loaded.is_async:
+            result = asyncio.run(loaded.function(inner, *arguments))
+        else:
+            result = loaded.function(FunctionTransaction(inner, self._config.max_query_seconds), *arguments)
+        try:
+            return dump_response(result)
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - a class can raise anything while it is pickled
+            advice = "Return plain data, such as a list of rows."
+            if inspect.iscoroutine(result):
+                result.close()
+                advice = "Pass the `async def` function itself to `call`, with its arguments."
+            raise _Failed(f"returned a result that cannot be pickled: {_describe(error)}", advice) from None
+
+    def _load(self, invoke: Invoke) -> _Loaded:
+        """Return the function as the caller sent it, even if an earlier call has changed the cached copy."""
+        loaded = self._cache.get(invoke.digest)
+        if loaded is not None and are_same(loaded.captures, captures_of(loaded.function)):
+            return loaded
+        function = pickle.loads(invoke.code)
+        is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+            type(function).__call__
+        )
+        loaded = _Loaded(function, is_async, captures_of(function))
+        if len(self._cache) >= CACHED_FUNCTIONS:
+            self._cache.clear()
+        if loaded.captures is not None and len(invoke.code) <= _CACHED_CODE_BYTES:
+            self._cache[invoke.digest] = loaded
+        return loaded
+
+
+def _dump_exception(error: BaseException) -> bytes:
+    """Return the pickle of an exception that the caller can raise. `SystemExit` would end the caller's program."""
+    try:
+        pickled = dump_response(error) if isinstance(error, Exception) else b""
+    except Exception:  # noqa: BLE001 - the caller gets a `FunctionError` with the traceback
+        return b""
+    return pickled if len(pickled) <= _EXCEPTION_BYTES else b""
+
+
+def _describe(error: BaseException) -> str:
+    try:
+        message = str(getattr(error, "summary", error))
+    except Exception:  # noqa: BLE001 - a broken `__str__`
+        message = ""
+    return _encodable(f"{type(error).__name__}: {message[:_MESSAGE_CHARACTERS]}".removesuffix(": "))
+
+
+def _advice(error: BaseException) -> str:
+    return _INSTALL if isinstance(error, ImportError) else ""
+
+
+def _traceback(error: BaseException | None) -> str:
+    if error is None:
+        return ""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_globals is globals():
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
+    if len(text) > _TRACEBACK_CHARACTERS:
+        text = f"{text[: _TRACEBACK_CHARACTERS // 2]}\n...\n{text[-_TRACEBACK_CHARACTERS // 2 :]}"
+    return _encodable(text)
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

@@ -1,0 +1,1 @@
+"""The change feed: reads changes and snapshots."""

@@ -1,0 +1,133 @@
+"""The change feed's methods of `AsyncDatabase` and `AsyncSession`."""
+
+# ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.feed import ALTER_FEED, Alteration, Settings
+from raylite.policies.query import Mode, Statement
+from raylite.router.client.statements import AsyncQueries
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.conversion import type_name
+from raylite.router.features.feed.reader import Change
+from raylite.router.features.feed.snapshot import AsyncSnapshot, read_state, take_snapshot
+from raylite.router.features.feed.streams import AsyncChanges
+from raylite.router.query.write import WritePermit
+
+__all__ = ["AsyncChanges", "AsyncFeed", "AsyncFeedReads", "Change", "FeedInfo", "feed_info"]
+
+
+class FeedInfo(msgspec.Struct, frozen=True):
+    """The settings and state of a database's change feed, returned by `Database.change_feed`.
+
+    Attributes:
+        tables: The tables whose changes are recorded.
+        absent: The former names of dropped or renamed tables. A table that takes such a name joins the feed.
+        keep_seconds: The age at which changes are trimmed.
+        keep_bytes: The size above which the oldest changes are trimmed.
+        size_bytes: The approximate size of the changes that are kept.
+        cursor: The cursor of the feed's current end, or None if the feed was never enabled.
+    """
+
+    tables: tuple[str, ...]
+    absent: tuple[str, ...]
+    keep_seconds: float
+    keep_bytes: int
+    size_bytes: int
+    cursor: str | None
+
+
+class AsyncFeedReads(AsyncQueries):
+    """The methods that read the change feed from asyncio code."""
+
+    def changes(
+        self,
+        after: str | None = None,
+        *,
+        follow: bool = True,
+        idle_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> AsyncChanges:
+        """Return an iterator over the committed changes, for use with `async for`. See `Database.changes`."""
+        return AsyncChanges(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=timeout)
+
+    async def snapshot(self, *tables: str, timeout: float | None = None) -> AsyncSnapshot:
+        """Read the feed's tables, together with the cursor of that state. See `Database.snapshot`."""
+        return await take_snapshot(self._asker, table_names(tables), timeout)
+
+    async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
+        """Return the change feed's tables, limits, size and current end. See `Database.change_feed`."""
+        return await feed_info(self._asker, timeout)
+
+
+class AsyncFeed(AsyncFeedReads):
+    """The methods that read and configure the change feed from asyncio code."""
+
+    async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
+        await alter_feed(self._asker, Alteration(enable=table_names((table, *tables))), timeout)
+
+    async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Stop recording the changes of some tables. See `Database.disable_changes`."""
+        await alter_feed(self._asker, Alteration(disable=table_names((table, *tables))), timeout)
+
+    async def set_change_retention(
+        self,
+        *,
+        keep_seconds: float | None = None,
+        keep_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
+        await alter_feed(self._asker, retention(keep_seconds, keep_bytes), timeout)
+
+
+async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
+    """Return the settings and state of the feed."""
+    settings, cursor, size = await read_state(asker, seconds) or (Settings(), None, 0)
+    tables = tuple(one.name for one in settings.tables)
+    return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
+
+
+async def alter_feed(
+    asker: Asker, alteration: Alteration, seconds: float | None, permit: WritePermit | None = None
+) -> None:
+    """Change the feed's settings with an ordinary write."""
+    statement = Statement(ALTER_FEED, (msgspec.json.encode(alteration).decode(),))
+    await asker.ask(Mode.RUN, (statement,), seconds, permit)
+
+
+def table_names(names: Sequence[object]) -> tuple[str, ...]:
+    """Return the names, or raise `ParameterError` if one cannot be the name of a table."""
+    for name in names:
+        if not isinstance(name, str):
+            raise ParameterError(
+                f"a table's name must be a string, not {type_name(name)}",
+                "Pass each name as its own argument.",
+            )
+        if "\0" in name or name.encode(errors="replace").decode() != name:
+            raise ParameterError(f"{name!r} is not a valid name for a table")
+    return tuple(map(str, names))
+
+
+def retention(keep_seconds: object, keep_bytes: object) -> Alteration:
+    """Return the alteration that sets these limits, or raise `ParameterError`."""
+    seconds, size = _limit("keep_seconds", keep_seconds), _limit("keep_bytes", keep_bytes)
+    return Alteration(
+        keep_seconds=seconds, keep_bytes=None if size is None else int(min(size, limits.DATABASE_BYTES))
+    )
+
+
+def _limit(name: str, value: object) -> float | None:
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
+        raise ParameterError(f"{name} must be a finite number that is not negative, not {value!r}")
+    return min(value, 1e15)

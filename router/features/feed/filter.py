@@ -1,0 +1,54 @@
+"""Selects the changes of some tables from a change feed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from raylite.policies.features.feed import folded
+from raylite.router.features.feed.api import Change
+
+NOW: Final = "now"
+"""Stands for the cursor at the end of the feed, in the HTTP API and on the command line."""
+
+
+class TableFilter:
+    """Drops the changes of other tables, and marks the last remaining change of each transaction as its end.
+
+    Args:
+        tables: The names of the tables, in any case. Without names, every change passes.
+
+    Attributes:
+        cursor: The cursor up to which every change was either returned or dropped, or "".
+    """
+
+    def __init__(self, tables: Iterable[str]) -> None:
+        self._tables = {folded(name) for name in tables}
+        self._held: Change | None = None
+        self.cursor = ""
+
+    def apply(self, changes: Iterable[Change]) -> list[Change]:
+        """Return the changes that pass. One may be held until a later call shows whether it ends its transaction."""
+        passed: list[Change] = []
+        for change in changes:
+            if self._passes(change):
+                if self._held is not None:
+                    passed.append(self._held)
+                    self.cursor = self._held.cursor
+                self._held = change
+            if change.ends_transaction and self._held is not None:
+                passed.append(replace(self._held, ends_transaction=True))
+                self._held = None
+            if self._held is None:
+                self.cursor = change.cursor
+        return passed
+
+    def _passes(self, change: Change) -> bool:
+        if not self._tables or folded(change.table) in self._tables:
+            return True
+        former = (
+            change.old["name"] if change.op == "schema" and change.old else None
+        )  # it differs in a rename
+        return isinstance(former, str) and folded(former) in self._tables

@@ -1,0 +1,263 @@
+"""Reads the change feed's table page by page, checks cursors against it, and decodes the changes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Final, Literal, NamedTuple, cast
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.bookmark import origin
+from raylite.policies.errors import ChangeCursorError, Corrupt, ParameterError, StatementError
+from raylite.policies.features.feed import (
+    CHANGES_TABLE,
+    PREFIX,
+    WHOLE_RECORD,
+    ColumnsEntry,
+    Cursor,
+    Entry,
+    GapEntry,
+    RowEntry,
+    SchemaEntry,
+    Table,
+)
+from raylite.policies.query import Answer, Mode, Statement, Value
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.json_encoding import encodes_as_object
+from raylite.router.execution.session_order import SessionAsker
+from raylite.router.query.watch import wait_for_commit
+
+Fields = dict[str, Value | list[str]]
+Operation = Literal["insert", "update", "delete", "schema", "gap"]
+
+_ENDS: Final = Statement(
+    f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
+    is_own=True,
+)
+_PAGE: Final = f"""
+    WITH start(position) AS (SELECT coalesce(?1, (
+        SELECT max(position) FROM {CHANGES_TABLE} WHERE position < coalesce((
+            SELECT min(position) FROM {CHANGES_TABLE}
+            WHERE txn != (SELECT txn FROM {CHANGES_TABLE} ORDER BY position LIMIT 1)
+        ), 1e19)
+    )))
+    SELECT position, txn, time_us, continues, iif(position = (SELECT * FROM start) AND ?2, x'', body), txn IS NOT (
+        SELECT txn FROM {CHANGES_TABLE} WHERE position > page.position ORDER BY position LIMIT 1
+    )
+    FROM {CHANGES_TABLE} AS page
+    WHERE position BETWEEN (SELECT * FROM start) AND (SELECT * FROM start) + {limits.FEED_PAGE_BYTES}
+    ORDER BY position LIMIT {limits.FEED_PAGE_ROWS}
+"""
+"""The row at a position and the following rows. If the second parameter is true, the first row's body is left out.
+
+Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
+"""
+_DECODER: Final = msgspec.msgpack.Decoder(list[Entry])
+_TRIMMED: Final = "is too old: the changes after it were trimmed"
+_NOT_IN_HISTORY: Final = "is not in the database's history, which was replaced by a restore or an import"
+
+
+@encodes_as_object
+class Change(msgspec.Struct, frozen=True):
+    """One change of a table, from `Database.changes`.
+
+    Attributes:
+        table: The table's name. For a rename, it is the new name.
+        op: `"insert"`, `"update"` or `"delete"` for a row. `"schema"` if the table was created, dropped or renamed, or
+            if its list of columns changed. `"gap"` if the table was disabled and then enabled again, so that changes
+            are missing before this point.
+        old: The whole row before the change, or None for an insert. For `"schema"`, the table's `name`, `columns`,
+            `types`, `primary_key` and `sql` before the change, or None for a new table.
+        new: The same after the change, or None for a delete or a dropped table.
+        cursor: Pass this text as `after` to continue with the next change.
+        ends_transaction: Whether this is the last change of its transaction.
+        time_us: When the primary recorded the change, as Unix time in microseconds.
+        sql: For `"schema"`, the statement that caused the change. Otherwise `""`.
+    """
+
+    table: str
+    op: Operation
+    old: Fields | None
+    new: Fields | None
+    cursor: str
+    ends_transaction: bool = False
+    time_us: int = 0
+    sql: str = ""
+
+
+class _Row(NamedTuple):
+    position: int
+    transaction: bytes
+    time_us: int
+    continues: int
+    body: bytes | None
+    ends_transaction: int
+
+
+class FeedReader:
+    """The position of one consumer. A failed or cancelled call loses nothing, and can be repeated.
+
+    Args:
+        asker: Reads at the primary, or in a session.
+        after: The cursor to start from, or None for the oldest change.
+        follow: Whether to wait for new changes, or to end with the newest change at the time of the first read.
+        seconds: The time limit for each read, or None for the default.
+
+    Attributes:
+        served_by: The actor that served the last page.
+    """
+
+    def __init__(self, asker: Asker, after: str | None, *, follow: bool, seconds: float | None) -> None:
+        self._asker, self._follow, self._seconds = asker, follow, seconds
+        self._history = origin(asker.database_id).history
+        self._cursor = None if after is None else Cursor.parse(after)
+        if self._cursor is not None and self._cursor.history != self._history:
+            raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
+        self._parts: list[bytes] = []
+        self._end = math.inf
+        self._is_at_end = False
+        self._bookmark = self.served_by = ""
+
+    async def read(self, wait_seconds: float) -> list[Change]:
+        """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
+        until = boottime() + wait_seconds
+        while not self._is_at_end or (self._follow and await self._wait(until)):
+            if changes := await self.read_page():
+                return changes
+            if self._is_at_end and self._bookmark and boottime() >= until:
+                break
+        return []
+
+    async def read_page(self) -> list[Change]:
+        """Return the changes of the next page without waiting. There may be none, even before the end."""
+        cursor = self._cursor
+        start = (cursor.position, cursor.count == WHOLE_RECORD) if cursor else (None, True)
+        page = Statement(_PAGE, start, is_own=True)
+        while True:
+            answer = await self._ask(_ENDS, page)
+            oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
+            rows = [*map(_Row._make, answer.results[1].rows)]
+            if cursor is None or not (reason := _rejection(cursor, rows, oldest)):
+                break
+            if answer.primary or not isinstance(self._asker, SessionAsker):
+                raise ChangeCursorError(str(cursor), reason)
+            self._asker.see(FIRST_PRIMARY)  # the replica may not have reached the cursor yet
+        if not self._follow:
+            self._end = min(self._end, newest)
+        changes = self._decode([row for row in rows if row.position <= self._end])
+        self._is_at_end, self.served_by = rows[-1].position >= min(newest, self._end), answer.served_by
+        return changes
+
+    async def _ask(self, *statements: Statement) -> Answer:
+        answer = await ask_feed(self._asker, statements, self._seconds)
+        if answer is not None:
+            return answer
+        if self._cursor is None:
+            raise no_feed(self._asker)
+        advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
+        raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY, advice)
+
+    async def _wait(self, until: float) -> bool:
+        """Wait for a commit that the last page may have missed. Return False if there is none in time."""
+        asker = self._asker
+        session = asker if isinstance(asker, SessionAsker) else None
+        bookmark = await wait_for_commit(
+            asker.router, asker.database_id, self._bookmark, max(0.0, until - boottime()),
+            primary=session is None or session.state.stays, retry_seconds=self._seconds,
+        )  # fmt: skip
+        if bookmark <= self._bookmark:
+            return False
+        if session is not None:
+            session.see(bookmark)
+        self._bookmark, self._is_at_end = bookmark, False
+        return True
+
+    def _decode(self, rows: Sequence[_Row]) -> list[Change]:
+        """Return the changes after the cursor, whose row is the first. Advance the reader to the last row."""
+        changes: list[Change] = []
+        parts = [*self._parts]
+        for row in rows:
+            if row.body:
+                parts.append(row.body)
+            if parts and not row.continues:
+                skipped = self._cursor.count if self._cursor and row is rows[0] else 0
+                changes += self._changes_of(b"".join(parts), row)[skipped:]
+                parts = []
+        self._cursor = Cursor(self._history, rows[-1].position, WHOLE_RECORD, rows[-1].transaction)
+        self._parts = parts
+        return changes
+
+    def _changes_of(self, record: bytes, row: _Row) -> list[Change]:
+        try:
+            found = [*_described(_DECODER.decode(record))]
+        except ValueError as error:
+            where = f"position {row.position} of database {self._asker.router.name!r}"
+            raise Corrupt("the change feed", where, str(error)) from error
+        changes = []
+        for count, (table, op, old, new, sql) in enumerate(found, 1):
+            is_last = count == len(found)
+            cursor = Cursor(self._history, row.position, WHOLE_RECORD if is_last else count, row.transaction)
+            ends = is_last and bool(row.ends_transaction)
+            changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))
+        return changes
+
+
+async def ask_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
+    """Run reads of the feed's tables on one state. Return None if the database has no feed."""
+    try:
+        return (await asker.ask(Mode.BATCH, tuple(statements), seconds)).answer
+    except StatementError as error:
+        if error.message.startswith(f"no such table: {PREFIX}"):
+            return None
+        raise
+
+
+def no_feed(asker: Asker) -> ParameterError:
+    """Return the error for a database whose feed was never enabled."""
+    return ParameterError(
+        f"database {asker.router.name!r} has no change feed", "Call `enable_changes()` for its tables first."
+    )
+
+
+def fields_of(table: Table | None) -> Fields | None:
+    """Return a table's definition as a dict."""
+    return None if table is None else msgspec.structs.asdict(table)
+
+
+def _rejection(cursor: Cursor, rows: Sequence[_Row], oldest: int) -> str:
+    """Return why a page does not continue from the cursor, or "" if it does."""
+    if cursor.position < oldest:
+        return _TRIMMED
+    if not rows or (rows[0].position, rows[0].transaction) != (cursor.position, cursor.transaction):
+        return _NOT_IN_HISTORY
+    return _TRIMMED if rows[0].body is None else ""
+
+
+def _described(
+    entries: Sequence[Entry],
+) -> Iterator[tuple[str, Operation, Fields | None, Fields | None, str]]:
+    table, columns = "", list[str]()
+    for entry in entries:
+        match entry:
+            case RowEntry(old, new):
+                op: Operation = "insert" if old is None else "delete" if new is None else "update"
+                before: Fields | None = None if old is None else dict(zip(columns, old, strict=True))
+                after: Fields | None = None if new is None else dict(zip(columns, new, strict=True))
+                yield table, op, before, after, ""
+            case ColumnsEntry():
+                table, columns = entry.table, entry.columns
+            case SchemaEntry():
+                current = entry.new or entry.old
+                yield (
+                    current.name if current else "",
+                    "schema",
+                    fields_of(entry.old),
+                    fields_of(entry.new),
+                    entry.sql,
+                )
+            case GapEntry():
+                yield entry.table, "gap", None, None, ""

@@ -1,0 +1,152 @@
+"""Reads the rows of the feed's tables and the matching cursor in one query, so that both come from one state."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Self, cast
+
+import msgspec
+
+from raylite.policies.bookmark import origin
+from raylite.policies.errors import ParameterError, StatementError, Unreachable
+from raylite.policies.features.feed import (
+    CHANGES_TABLE,
+    SETTINGS_TABLE,
+    WHOLE_RECORD,
+    Cursor,
+    Settings,
+    Table,
+    folded,
+)
+from raylite.policies.query import Statement, Value
+from raylite.router.client.statements import AsyncStatement
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.cursors import AsyncRowStream, Batch
+from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.results import Row
+from raylite.router.features.feed.reader import Fields, ask_feed, no_feed
+
+_STATE: Final = f"""
+    SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
+        position - (SELECT min(position) FROM {CHANGES_TABLE})
+    FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
+"""
+_SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
+"""Has its own text, because statistics and the choice of a connection go by the text."""
+_ATTEMPTS: Final = 5
+
+
+class FeedState(NamedTuple):
+    """The feed's settings, the cursor of its end, and its size."""
+
+    settings: Settings
+    cursor: str
+    size_bytes: int
+
+
+async def read_state(asker: Asker, seconds: float | None) -> FeedState | None:
+    """Return the state of the feed, or None if it was never enabled."""
+    answer = await ask_feed(asker, [Statement(_STATE, is_own=True)], seconds)
+    return None if answer is None else _state_of(asker, answer.results[0].rows[0])
+
+
+def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
+    position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
+    cursor = Cursor(origin(asker.database_id).history, position, WHOLE_RECORD, transaction)
+    return FeedState(msgspec.json.decode(settings, type=Settings), str(cursor), size)
+
+
+class AsyncSnapshot(NotJson):
+    """The asyncio version of `Snapshot`, for use with `async for` and `async with`.
+
+    Attributes:
+        cursor: Pass this text to `changes` to get exactly the changes that the snapshot does not contain.
+        tables: The definition of each table by name. See `Snapshot`.
+    """
+
+    def __init__(self, stream: AsyncRowStream, tables: Sequence[Table], cursor: str, first: Batch) -> None:
+        self._stream, self._unread = stream, deque(first)
+        self._tables, self._index = tables, -1
+        self.cursor = cursor
+        self.tables: dict[str, Fields] = {one.name: msgspec.structs.asdict(one) for one in tables}
+
+    def __repr__(self) -> str:
+        return f"<snapshot of {', '.join(self.tables) or 'no tables'} at {self.cursor}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> tuple[str, Row]:
+        await self.fill()
+        if (row := self.take()) is None:
+            raise StopAsyncIteration
+        return row
+
+    async def fill(self) -> None:
+        """Internal: fetch batches until a row is ready or the snapshot has ended."""
+        while not self._has_row() and (batch := await anext(self._stream, None)):
+            self._unread += batch
+
+    def take(self) -> tuple[str, Row] | None:
+        """Internal: return the next row that was fetched, or None."""
+        if not self._has_row():
+            return None
+        self._stream.note_use()
+        table = self._tables[self._index]
+        return table.name, dict(zip(table.columns, self._unread.popleft(), strict=True))
+
+    def _has_row(self) -> bool:
+        """Return whether a row is ready, after skipping the empty rows that start each table."""
+        while self._unread and not self._unread[0]:
+            self._unread.popleft()
+            self._index += 1
+        return bool(self._unread)
+
+    async def close(self) -> None:
+        """Discard the unread rows. See `Snapshot.close`."""
+        self._unread.clear()
+        await self._stream.close()
+
+
+async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
+    """Start reading these tables, or all tables of the feed. Start again if their schema changes meanwhile."""
+    state = await read_state(asker, seconds)
+    for _ in range(_ATTEMPTS):
+        if state is None:
+            raise no_feed(asker)
+        tables = _chosen(state.settings, names)
+        select = Statement(_SNAPSHOT, is_own=True, tables=tuple(one.name for one in tables))
+        try:
+            stream = await AsyncStatement(asker, select).stream(timeout=seconds)
+        except StatementError:
+            state = await read_state(asker, seconds)
+            if state is not None and _chosen(state.settings, names) == tables:
+                raise
+            continue
+        first = await anext(stream)
+        state = _state_of(asker, first[0])
+        if _chosen(state.settings, names) == tables:
+            return AsyncSnapshot(stream, tables, state.cursor, first[1:])
+        await stream.close()
+    raise Unreachable(
+        f"database {asker.router.name!r}",
+        "the schema of the tables kept changing while the snapshot started",
+        "Try again when the migration has finished.",
+    )
+
+
+def _chosen(settings: Settings, names: Sequence[str]) -> list[Table]:
+    tables = {folded(one.name): one for one in settings.tables}
+    for name in names:
+        if folded(name) not in tables:
+            raise ParameterError(
+                f"the table {name!r} is not in the change feed", "Call `enable_changes()` for it first."
+            )
+    return [tables[key] for key in dict.fromkeys(map(folded, names)) or tables]

@@ -1,0 +1,160 @@
+"""The iterators over a change feed, with and without asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from typing import NoReturn, Self
+
+from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, Unreachable
+from raylite.router.execution.askers import Asker
+from raylite.router.execution.background import background
+from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.features.feed.reader import Change, FeedReader
+
+
+class _Changes(NotJson):
+    """The state that the blocking and the asyncio iterator share. See `Database.changes` for the arguments."""
+
+    def __init__(
+        self,
+        asker: Asker,
+        after: str | None = None,
+        *,
+        follow: bool = True,
+        idle_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        is_number = isinstance(idle_timeout, int | float) and not isinstance(idle_timeout, bool)
+        if idle_timeout is not None and not (is_number and idle_timeout >= 0):
+            raise ParameterError(f"idle_timeout must be None or a number of seconds, not {idle_timeout!r}")
+        seconds = None if timeout is None else seconds_of(timeout, 0.0, asker.config)
+        self._reader = FeedReader(asker, after, follow=follow, seconds=seconds)
+        self._database = asker.router.name
+        self._idle_seconds = math.inf if idle_timeout is None else idle_timeout
+        self._unread: deque[Change] = deque()
+        self._waiting: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self.cursor = after
+
+    def __repr__(self) -> str:
+        return f"<{'closed ' if self._is_closed else ''}change feed of {self._database}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling an iterator over changes",
+            "Pass the database and the cursor, and call `changes()` in the other process.",
+        )
+
+    @property
+    def served_by(self) -> str:
+        """The name of the primary or replica that served the latest read, or `""` before the first."""
+        return self._reader.served_by
+
+    async def _fill(self, seconds: float) -> None:
+        """Wait for unread changes, for at most `seconds` and until `close`."""
+        if self._unread or self._is_closed:
+            return
+        if self._waiting is not None:
+            raise ParameterError(
+                "another thread or task is already waiting for this iterator's next change",
+                "Call `changes()` once for each consumer.",
+            )
+        waiting = self._waiting = asyncio.create_task(self._read(seconds))
+        try:
+            await asyncio.wait([waiting])
+        finally:
+            self._waiting = None
+            waiting.cancel()
+            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        if not self._is_closed:
+            waiting.result()
+
+    async def _read(self, seconds: float) -> None:
+        if not self._is_closed:  # a `close` on another thread may have missed this task
+            self._unread += await self._reader.read(seconds)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        if (waiting := self._waiting) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                waiting.get_loop().call_soon_threadsafe(waiting.cancel)
+
+    def _take(self) -> Change | None:
+        if self._is_closed or not self._unread:
+            return None
+        self.cursor = self._unread[0].cursor
+        return self._unread.popleft()
+
+
+class Changes(_Changes):
+    """An iterator over `Change` objects, created by `Database.changes`. Use it from one thread at a time.
+
+    After an error or an `idle_timeout`, another loop over the same iterator continues where the last one stopped. The
+    iterator holds nothing on the server, so it need not be closed.
+
+    Attributes:
+        cursor: The cursor of the last change that the iterator returned. Before the first, it is `after`.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        if not (self._unread or self._is_closed):
+            try:
+                background.run(self._fill(self._idle_seconds))
+            except OutcomeUnknown as error:  # raylite was shut down
+                raise Unreachable(error.database, error.reason) from None
+        if (change := self._take()) is None:
+            raise StopIteration
+        return change
+
+    def close(self) -> None:
+        """End the iteration, even if another thread is waiting for the next change. Safe to repeat."""
+        self._close()
+
+
+class AsyncChanges(_Changes):
+    """The asyncio version of `Changes`, for use with `async for`. Cancelling a wait loses no change.
+
+    Attributes:
+        cursor: The cursor of the last change that the iterator returned. Before the first, it is `after`.
+    """
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        await self._fill(self._idle_seconds)
+        if (change := self._take()) is None:
+            raise StopAsyncIteration
+        return change
+
+    async def start(self) -> None:
+        """Internal: read the first page without waiting for a change, so that a bad cursor raises now."""
+        self._unread += await self._reader.read_page()
+
+    async def read(self, seconds: float) -> list[Change]:
+        """Internal: return the next changes. The list is empty at the end, or if there is none within `seconds`."""
+        await self._fill(seconds)
+        return [*iter(self._take, None)]
+
+    async def close(self) -> None:
+        """End the iteration. See `Changes.close`."""
+        self._close()

@@ -1,0 +1,155 @@
+"""Load rows into a table, and export a table. `Database.load` and `Database.export` call these functions."""
+
+# ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raylite.actors.features.files.transfers import Stop
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.table_load import ColumnType, TableLoad
+from raylite.policies.features.transfer import Imported, Kind
+from raylite.policies.query import OwnSql
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.features.files.tables.batches import Encoder
+from raylite.router.features.files.tables.formats import Format, require_extra
+from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.tables.output import Output
+from raylite.router.features.files.tables.target import COLUMNS_SQL, Target, check_table_name
+from raylite.router.features.files.tables.upload import write_chunks, write_trailer
+from raylite.router.features.files.transfer import pipes
+from raylite.router.features.files.transfer.dump import quoted
+from raylite.router.features.files.transfer.importing import Importer
+from raylite.router.features.files.transfer.moving import Exported, Step, Watch, on_thread
+
+if TYPE_CHECKING:
+    from raylite.router.client.database import AsyncDatabase
+
+
+async def load(
+    database: AsyncDatabase,
+    table: str,
+    source: object,
+    options: ReadOptions,
+    progress: Watch | None,
+    timeout: float | None,
+) -> Loaded:
+    """Convert the whole source on this machine, and then have the primary insert it. See `Database.load`."""
+    require_extra("loading a table")
+    stop = _deadline(database, timeout)
+    target = await describe(database, table, stop.left)
+    encoder, report = Encoder(target, options), partial(_report, stop, progress)
+    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+        upload = Path(folder) / "rows"
+        notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
+        columns = encoder.column_types()
+        imported = await _apply(database, upload, TableLoad(table, columns), stop, progress)
+    return loaded(target, columns, encoder.rows, notes, imported)
+
+
+async def load_staged(database: AsyncDatabase, staged: TableLoad, timeout: float | None) -> Imported:
+    """Move the rows of a staging table to their table. Repeating the call changes nothing."""
+    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+        return await _apply(database, Path(folder) / "rows", staged, _deadline(database, timeout), None)
+
+
+async def describe(database: AsyncDatabase, table: str, seconds: float) -> Target:
+    """Look up the columns of a table, which need not exist."""
+    check_table_name(table)
+    timeout = min(max(seconds, 0.001), database.seconds)
+    return Target(table, await database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw(timeout=timeout))
+
+
+def loaded(
+    target: Target, columns: dict[str, ColumnType], rows: int, notes: Sequence[str], imported: Imported
+) -> Loaded:
+    """Return the result of a load. The columns of an existing table keep their names and types."""
+    declared = {}
+    for name, kind in columns.items():
+        existing = target.column(name)
+        declared[existing.name if existing else name] = existing.declared if existing else kind.value
+    return Loaded(target.table, rows, declared, tuple(notes), imported.bookmark, imported.served_by)
+
+
+async def export_table(
+    database: AsyncDatabase,
+    path: Path,
+    tables: Sequence[str],
+    table_format: Format,
+    escape_formulas: bool,
+    progress: Watch | None,
+    timeout: float | None,
+) -> Exported:
+    """Stream one snapshot of a table into a file. See `Database.export`."""
+    if len(tables) != 1:
+        raise ParameterError(
+            f"a {table_format} file holds one table, but {len(tables)} were named",
+            "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
+        )
+    if table_format is Format.PARQUET:
+        require_extra("writing Parquet")
+    stop = _deadline(database, timeout)
+    target = await describe(database, tables[0], stop.left)
+    if not target.columns:
+        raise ParameterError(f"there is no table {target.table!r} to export")
+    session = database.with_session(FIRST_PRIMARY)
+    select = session.prepare(OwnSql(f"SELECT * FROM {quoted(target.table)}"))
+    with Output(path, table_format, stop) as output:
+        async with await select.stream(timeout=max(stop.left, 0.001)) as rows:
+            await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
+            async for batch in rows:
+                size = await on_thread(partial(output.write, batch), stop)
+                _report(stop, progress, Step("writing rows", size, 0))
+        size = await on_thread(output.finish, stop)
+    return Exported(str(path), size, session.bookmark, rows.meta.served_by)
+
+
+def _convert(
+    source: object,
+    options: ReadOptions,
+    encoder: Encoder,
+    upload: Path,
+    stop: Stop,
+    report: Callable[[Step], None],
+) -> list[str]:
+    """Write the source's rows to `upload`, and return the notes. Temporary files go into the same folder. Blocks."""
+    from raylite.router.features.files.tables.sources import Reading  # noqa: PLC0415 - it needs the extra
+
+    reading = Reading(encoder.target, options, report)
+    if isinstance(source, str | os.PathLike):
+        name = os.fsdecode(source)
+        path = Path(name)
+        if pipes.is_stream(path) or pipes.descriptor_of(path) == 0:
+            stream, path = path, upload.with_name("input")
+            pipes.receive(stream, path, stop, report)
+        batches = reading.from_file(path, name, upload.with_name("cells"))
+    else:
+        batches = reading.from_object(source)
+    write_chunks(upload, (chunk for batch in batches for chunk in encoder.encode(batch)), stop.check)
+    return [*reading.notes, *encoder.notes.values()]
+
+
+async def _apply(
+    database: AsyncDatabase, upload: Path, trailer: TableLoad, stop: Stop, progress: Watch | None
+) -> Imported:
+    await on_thread(partial(write_trailer, upload, trailer), stop)
+    importer = Importer(database._router, database.asker.database_id, stop, progress or (lambda step: None))
+    return await importer.send(upload, Kind.ROWS)
+
+
+def _deadline(database: AsyncDatabase, timeout: float | None) -> Stop:
+    config = database.asker.config
+    return Stop(seconds_of(timeout, config.max_query_seconds, config))
+
+
+def _report(stop: Stop, progress: Watch | None, step: Step) -> None:
+    stop.check()
+    if progress is not None:
+        progress(step)

@@ -1,0 +1,290 @@
+"""Convert Arrow data and pandas data frames to batches of SQLite values."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterable, Iterator
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import pyarrow as pa
+import pyarrow.compute
+
+from raylite.policies.errors import ParameterError
+from raylite.router.features.files.tables.arrow_sizes import VIEW_TYPES, leaves, rows_at_a_time, slices
+from raylite.router.features.files.tables.batches import (
+    EXACT_INTEGER,
+    INTEGERS,
+    PLAIN_TYPES,
+    Batch,
+    Kinds,
+    Values,
+)
+from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown, type_option
+from raylite.router.features.files.tables.saved_index import SavedIndex
+from raylite.router.features.files.tables.target import Target, check_column_names
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+compute: Any = (
+    pyarrow.compute
+)  # its functions are generated, and their stubs accept few of the types that they do
+
+_REAL_DIGITS: Final = 15
+_INTEGER_DIGITS: Final = 18
+_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
+_TRAILING_ZEROS: Final = r"(\.\d*[1-9])0+$|\.0+$"
+_FLOAT_LIST: Final = re.compile(r"\[[-+.,\denul]+\]")
+
+
+class ArrowSource:
+    """Converts the data of one load.
+
+    Attributes:
+        notes: What was changed or assumed, once for each column. Each note is its own key.
+    """
+
+    def __init__(self, target: Target, options: ReadOptions) -> None:
+        self._target, self._options = target, options
+        self.notes: dict[str, str] = {}
+
+    def from_stream(
+        self, schema: pa.Schema, parts: Iterable[pa.RecordBatch | pa.Table], rows: int | None
+    ) -> Iterator[Batch]:
+        """Yield batches of bounded size, and at least one. `rows` is the length of the whole source, if known."""
+        check_column_names(schema.names)
+        index = SavedIndex(schema, rows, self._target)
+        self.notes |= {one: one for one in index.notes}
+        # `Schema.empty_table` would import pandas, which takes tens of megabytes.
+        empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
+        yield from index.applied(
+            batch for data in itertools.chain([empty], parts) for batch in from_arrow(data, self)
+        )
+
+    def from_pandas(self, frame: pd.DataFrame) -> Iterator[Batch]:
+        """Yield the rows in batches of bounded size, and at least one batch. Named index levels become columns."""
+        levels = [
+            at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
+        ]
+        names = [str(frame.index.names[at]) for at in levels] + [_label(one) for one in frame.columns]
+        check_column_names(names)
+        if len(frame) and None in frame.index.names and frame.index.dtype.kind not in "iu":
+            note = "The data frame's index has no name, so it was skipped. Call `reset_index()` to load it."
+            self.notes[note] = note
+        sample = frame.iloc[:100]
+        step = rows_at_a_time(len(sample), len(names), sum(_decoded_bytes(one) for _, one in sample.items()))
+        for start in range(0, max(1, len(frame)), step):
+            part = frame.iloc[start : start + step]
+            columns = [part.index.get_level_values(at).to_series() for at in levels]
+            columns += [column for _, column in part.items()]
+            yield {name: self._from_series(name, one) for name, one in zip(names, columns, strict=True)}
+
+    def note(self, column: str, text: str) -> None:
+        """Add a note. `text` continues a sentence that starts with the column's name."""
+        note = f"Column {shown(column)} {text}"
+        self.notes[note] = note
+
+    def _from_series(self, name: str, series: pd.Series[Any]) -> Values:
+        if (
+            series.dtype == object
+        ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
+            values = series.where(series.notna(), None).tolist()
+            types = set(map(type, values))
+            if types <= PLAIN_TYPES and all(one in INTEGERS for one in values if type(one) is int):
+                return Values.of(values)
+            if types <= {dict, list, type(None)}:
+                return self._as_json(name, values)
+            groups = _positions_by_type(values)
+            if len(groups) > 1:
+                kinds = Kinds.NONE
+                for positions in groups:
+                    part = self._from_series(name, series.iloc[positions])
+                    kinds |= part.kinds
+                    for at, value in zip(positions, part.values, strict=True):
+                        values[at] = value
+                return Values(kinds, values)
+        try:
+            return self.convert(name, pa.array(series, from_pandas=True))
+        except (pa.ArrowException, OverflowError, TypeError) as error:
+            raise _unconvertible(name, error) from error
+
+    def convert(self, name: str, column: Any) -> Values:
+        """Convert one array. Raise `ParameterError` if SQLite cannot store its values."""
+        try:
+            return self._convert(name, column)
+        except (pa.ArrowException, ValueError, OverflowError) as error:
+            raise _unconvertible(name, error) from error
+        except KeyError as error:
+            raise _unconvertible(name, "a map has the same key twice, which JSON cannot hold") from error
+
+    def _convert(self, name: str, column: Any) -> Values:  # noqa: PLR0912 - one branch for each family of types
+        kind = column.type
+        if isinstance(kind, pa.BaseExtensionType):
+            if kind.extension_name == "arrow.uuid":
+                return Values(Kinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()])
+            if len(getattr(kind, "shape", ())) == 1 and _is_vector(kind.storage_type):
+                return self._convert(name, column.cast(kind.storage_type))
+            if pa.types.is_nested(kind.storage_type):  # a tensor, for example
+                return self._as_json(name, column.to_pylist())
+            if kind.extension_name.startswith("arrow."):
+                return self._convert(name, column.cast(kind.storage_type))
+        elif pa.types.is_dictionary(kind):
+            return self._convert(name, _from_dictionary(column))
+        elif pa.types.is_run_end_encoded(kind):
+            return self._convert(name, compute.run_end_decode(column))
+        elif pa.types.is_null(kind):
+            return Values(Kinds.NONE, [None] * len(column))
+        elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
+            return integers(column.cast(pa.int64()))
+        elif pa.types.is_floating(kind):
+            reals = column.cast(pa.float64())
+            if compute.any(is_nan := compute.is_nan(reals)).as_py():
+                reals = compute.if_else(is_nan, None, reals)
+                self.note(name, "has NULL in place of NaN, which SQLite cannot store.")
+            return Values(Kinds.REAL, reals.to_pylist())
+        elif kind in (pa.string(), pa.large_string(), pa.string_view()):
+            return Values(Kinds.TEXT, column.to_pylist())
+        elif kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(
+            kind
+        ):
+            return Values(Kinds.BLOB, column.to_pylist())
+        elif pa.types.is_decimal(kind):
+            return self._from_decimal(name, column)
+        elif pa.types.is_duration(kind):
+            self.note(name, "has durations, which were stored in seconds.")
+            ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
+            return self._convert(name, compute.divide(ticks, _PER_SECOND[kind.unit]))
+        elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
+            if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
+                self.note(name, f"has times in the zone {shown(str(zone))}, which were stored in UTC.")
+            return self._convert(name, _from_time(name, column))
+        elif _is_vector(kind) and self._target.wanted(name, self._options) is not Wanted.TEXT:
+            if any(one.null_count for one in leaves(column)):
+                self.note(name, "has vectors with missing elements, which were stored as NaN.")
+            return Values(Kinds.BLOB, [_packed(one.values) for one in column])
+        elif pa.types.is_nested(kind):
+            return self._as_json(name, column.to_pylist(maps_as_pydicts="strict"))
+        raise _unconvertible(name, f"SQLite has no equivalent of {kind}")
+
+    def _from_decimal(self, name: str, column: Any) -> Values:
+        """Return numbers if they keep all digits that the type can have, and otherwise text."""
+        kind, wanted = column.type, self._target.wanted(name, self._options)
+        text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
+        if kind.scale == 0 and kind.precision <= _INTEGER_DIGITS:
+            return integers(text.cast(pa.int64()))
+        if kind.precision <= _REAL_DIGITS and wanted is not Wanted.TEXT:
+            return Values(Kinds.REAL, text.cast(pa.float64()).to_pylist())
+        plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
+        if wanted is None:
+            self.note(
+                name,
+                "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
+                f"To store numbers, pass {type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
+            )
+        elif self._options.decimal == "," and wanted in (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC):
+            plain = [one and one.replace(".", ",") for one in plain]  # as the column's converter will read it
+        return Values(Kinds.TEXT, plain)
+
+    def _as_json(self, name: str, values: list[Any]) -> Values:
+        try:
+            texts = [None if one is None else _JSON.encode(one).decode() for one in values]
+        except (TypeError, UnicodeError, RecursionError) as error:
+            raise _unconvertible(name, error) from error
+        first = next((one for one in texts if one not in (None, "[]")), None)
+        if first and self._target.wanted(name, self._options) is not Wanted.VECTOR:
+            if _FLOAT_LIST.fullmatch(first) and "." in first:
+                self.note(
+                    name,
+                    "has lists of numbers other than float32, which were stored as JSON text. For vector search, "
+                    f'convert them with `astype("float32")`, or pass {type_option(name, "VECTOR")}.',
+                )
+            else:
+                self.note(name, "has nested values, which were stored as JSON text.")
+        return Values(Kinds.TEXT, texts)
+
+
+def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[Batch]:
+    """Yield the rows in batches of bounded size, and at least one. Without `source`, convert as for a new table."""
+    source = source or ArrowSource(Target("", []), ReadOptions())
+    for part in slices(data):
+        yield {
+            name: source.convert(name, one) for name, one in zip(data.schema.names, part.columns, strict=True)
+        }
+
+
+def _label(name: object) -> str:
+    return "_".join(str(one) for one in name if one != "") if isinstance(name, tuple) else str(name)
+
+
+def _decoded_bytes(series: pd.Series[Any]) -> int:
+    decoded = series.astype(object) if series.dtype == "category" else series
+    return int(decoded.memory_usage(index=False, deep=True))
+
+
+def _positions_by_type(values: list[Any]) -> list[list[int]]:
+    """Group the values other than None. Times with a zone and times without one count as two types."""
+    groups: dict[tuple[type, bool], list[int]] = {}
+    for at, value in enumerate(values):
+        if value is not None:
+            groups.setdefault((type(value), getattr(value, "tzinfo", None) is None), []).append(at)
+    return list(groups.values())
+
+
+def _from_dictionary(column: Any) -> Any:
+    """Decode a dictionary. Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists."""
+    kind: Any = VIEW_TYPES.get(column.type.value_type, column.type.value_type)
+    chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
+    return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
+
+
+def _is_vector(kind: Any) -> bool:
+    is_list = pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind)
+    return is_list and kind.value_type == pa.float32()
+
+
+def _packed(elements: Any) -> bytes | None:
+    """Return the blob that `bind` makes of the same float32 array. A missing element becomes NaN."""
+    return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
+
+
+def integers(column: Any) -> Values:
+    """Convert an array of 64-bit integers."""
+    is_large = any(abs(one or 0) > EXACT_INTEGER for one in compute.min_max(column).as_py().values())
+    return Values(Kinds.INTEGER | Kinds.LARGE if is_large else Kinds.INTEGER, column.to_pylist())
+
+
+def _from_time(name: str, column: Any) -> Any:
+    """Return text that SQLite's date functions understand. A time with a zone is given in UTC."""
+    has_zone = pa.types.is_timestamp(column.type) and column.type.tz is not None
+    if has_zone:
+        column = column.cast(pa.timestamp(column.type.unit))
+    text = time_text(name, column.cast(pa.string()))
+    return compute.binary_join_element_wise(text, "+00:00", "") if has_zone else text
+
+
+def time_text(name: str, times: Any) -> Any:
+    """Check the text that Arrow makes of a column's times, and shorten their fractions of seconds."""
+    if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
+        raise _unconvertible(name, "a date or time is out of range")
+    return compute.replace_substring_regex(times, _TRAILING_ZEROS, r"\1")
+
+
+def _plain(value: Any) -> object:
+    """Convert NumPy values and pandas timestamps, which msgspec does not know."""
+    for method in ("tolist", "isoformat"):
+        if hasattr(value, method):
+            return getattr(value, method)()
+    raise TypeError(f"JSON has no equivalent of {type(value).__name__}")
+
+
+_JSON: Final = msgspec.json.Encoder(enc_hook=_plain, decimal_format="number")
+
+
+def _unconvertible(name: str, reason: object) -> ParameterError:
+    return ParameterError(
+        f"column {shown(name)} cannot be stored in SQLite: {shown(str(reason))}",
+        "Convert the column to 64-bit integers, floats, text or bytes first.",
+    )

@@ -1,0 +1,201 @@
+"""Rows as SQLite values: the form that every source is converted to, and its encoding for the primary."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.features.table_load import Chunk, ColumnType, fold
+from raylite.policies.query import Value
+from raylite.router.features.files.tables.conversion import ColumnConverter
+from raylite.router.features.files.tables.options import NEW_COLUMN_TYPES, ReadOptions, Wanted, shown
+from raylite.router.features.files.tables.target import Target, check_column_names, listed
+
+EXACT_INTEGER: Final = 1 << 53
+"""Every integer up to this magnitude converts to a REAL exactly."""
+INTEGERS: Final = range(-(1 << 63), 1 << 63)
+BLOB_PREFIX: Final = "\\x"
+"""Precedes the hexadecimal digits of a BLOB in text formats, as in PostgreSQL."""
+_ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
+
+
+class Kinds(enum.Flag):
+    """The kinds of values in a column. LARGE is an integer that a REAL cannot hold exactly."""
+
+    NONE = 0
+    INTEGER = enum.auto()
+    LARGE = enum.auto()
+    REAL = enum.auto()
+    TEXT = enum.auto()
+    BLOB = enum.auto()
+
+    @property
+    def column_type(self) -> ColumnType:
+        """The column type under which SQLite changes none of the values."""
+        return _COLUMN_TYPES.get(self, ColumnType.ANY)
+
+
+_COLUMN_TYPES: Final = {
+    Kinds.INTEGER: ColumnType.INTEGER,
+    Kinds.INTEGER | Kinds.LARGE: ColumnType.INTEGER,
+    Kinds.INTEGER | Kinds.REAL: ColumnType.REAL,
+    Kinds.REAL: ColumnType.REAL,
+    Kinds.TEXT: ColumnType.TEXT,
+    Kinds.BLOB: ColumnType.BLOB,
+}
+_FITTING: Final = {
+    Wanted.INTEGER: Kinds.INTEGER | Kinds.LARGE,
+    Wanted.REAL: Kinds.INTEGER | Kinds.REAL,
+    Wanted.NUMERIC: Kinds.INTEGER | Kinds.LARGE | Kinds.REAL,
+    Wanted.TEXT: Kinds.INTEGER | Kinds.LARGE | Kinds.TEXT,
+    Wanted.BLOB: Kinds.BLOB,
+    Wanted.OTHER: ~Kinds.TEXT,
+}
+"""The kinds of values that need no `ColumnConverter`, because SQLite stores them as the column's type demands."""
+_KINDS: Final = {int: Kinds.INTEGER, float: Kinds.REAL, str: Kinds.TEXT, bytes: Kinds.BLOB}
+PLAIN_TYPES: Final = frozenset({*_KINDS, type(None)})
+
+
+class Values(msgspec.Struct, frozen=True):
+    """The values of one column in a batch.
+
+    Attributes:
+        decimal: The decimal separator of numbers that are still text, if the source has found it out.
+        absent: The positions of the rows that get the column's default. Their values are None.
+    """
+
+    kinds: Kinds
+    values: Sequence[Value]
+    decimal: str | None = None
+    absent: Sequence[int] = ()
+
+    @classmethod
+    def of(cls, values: Sequence[Value]) -> Values:
+        """Find the kinds of plain values."""
+        kinds, types = Kinds.NONE, set(map(type, values))
+        for python_type in types:
+            kinds |= _KINDS.get(python_type, Kinds.NONE)
+        if int in types and any(type(one) is int and abs(one) > EXACT_INTEGER for one in values):
+            kinds |= Kinds.LARGE
+        return cls(kinds, values)
+
+    def has_nul(self) -> bool:
+        """Return whether some text has a NUL character."""
+        return Kinds.TEXT in self.kinds and "\0" in "".join([one for one in self.values if type(one) is str])
+
+
+Batch = Mapping[str, Values]
+"""Columns of equal length, by name. A batch without rows still declares its columns."""
+
+
+class Encoder:
+    """Converts the batches of one source to the types of their columns, and encodes them as chunks.
+
+    Attributes:
+        rows: The number of rows so far.
+        kinds: The kinds of values in each column so far.
+    """
+
+    def __init__(self, target: Target, options: ReadOptions | None = None) -> None:
+        self.target, self._options = target, options or ReadOptions()
+        self._converters: dict[str, ColumnConverter | None] = {}
+        self.rows = 0
+        self.kinds: dict[str, Kinds] = {}
+        self._with_nul: set[str] = set()
+
+    @property
+    def notes(self) -> dict[str, str]:
+        """The notes on the values so far. Notes that differ only in their example have the same key."""
+        converters = [one for one in self._converters.values() if one]
+        notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
+        for name, kinds in self.kinds.items():
+            if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
+                notes[f"{name} mixed"] = f"Column {shown(name)} has both numbers and text."
+            if name in self._with_nul:
+                notes[f"{name} NUL"] = (
+                    f"Column {shown(name)} has text with a NUL character, where SQLite's text functions stop."
+                )
+        return notes
+
+    def encode(self, batch: Batch) -> Iterator[bytes]:
+        """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
+        batch = {name: self._converted(name, column) for name, column in batch.items()}
+        self.declare({name: column.kinds for name, column in batch.items()})
+        self._with_nul.update(name for name, column in batch.items() if column.has_nul())
+        taken = {name: column for name, column in batch.items() if self.target.takes(name)}
+        if batch and not taken:
+            raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")
+        values: list[Value] = [None] * sum(len(column.values) for column in taken.values())
+        absent: list[int] = []
+        for position, column in enumerate(taken.values()):
+            values[position :: len(taken)] = column.values
+            absent += [row * len(taken) + position for row in column.absent]
+        if values:
+            yield from self._split(tuple(taken), values, absent)
+
+    def declare(self, kinds: Mapping[str, Kinds]) -> None:
+        """Record columns and the kinds of their values."""
+        if new := [name for name in kinds if name not in self.kinds]:
+            check_column_names([*self.kinds, *new])
+        for name, found in kinds.items():
+            self.kinds[name] = self.kinds.get(name, Kinds.NONE) | found
+
+    def column_types(self) -> dict[str, ColumnType]:
+        """Return the columns for a new table. Raise `ParameterError` if there are none, or `types` names another."""
+        if not self.kinds and not self.target.columns:
+            raise ParameterError(
+                f"cannot create table {shown(self.target.table)}, because the source has no columns",
+                "Create the table first if the source can be empty.",
+            )
+        known = {*map(fold, self.kinds), *self.target.columns}
+        for name in self._options.types:
+            if fold(name) not in known:
+                raise ParameterError(
+                    f"a type was given for {shown(name)}, but the source's columns are {listed([*self.kinds])}"
+                )
+        return {
+            name: NEW_COLUMN_TYPES[chosen] if (chosen := self._options.type_of(name)) else kinds.column_type
+            for name, kinds in self.kinds.items()
+            if self.target.takes(name)
+        }
+
+    def _converted(self, name: str, column: Values) -> Values:
+        if name not in self._converters:
+            check_column_names([name])
+            wanted = self.target.wanted(name, self._options) if self.target.takes(name) else None
+            self._converters[name] = ColumnConverter(name, wanted) if wanted else None
+        converter = self._converters[name]
+        if converter is None or column.kinds in _FITTING.get(converter.wanted, Kinds.NONE):
+            return column
+        decimal = column.decimal or self._options.decimal
+        values = converter.convert(column.values, self.rows + 1, decimal)
+        return (
+            column
+            if values is column.values
+            else Values(Values.of(values).kinds, values, absent=column.absent)
+        )
+
+    def _split(self, columns: tuple[str, ...], values: list[Value], absent: list[int]) -> Iterator[bytes]:
+        rows = len(values) // len(columns)
+        try:
+            encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values, absent))
+        except UnicodeEncodeError:
+            encoded = None  # the halves find the row
+        if rows > 1 and (encoded is None or len(encoded) > _ENCODED_BYTES):
+            del encoded
+            middle = rows // 2 * len(columns)
+            yield from self._split(columns, values[:middle], [at for at in absent if at < middle])
+            yield from self._split(columns, values[middle:], [at - middle for at in absent if at >= middle])
+            return
+        if encoded is None:
+            raise ParameterError(f"row {self.rows + 1} has text with half of a Unicode surrogate pair")
+        if len(encoded) > limits.VALUE_BYTES:
+            advice = "Store large values outside the database."
+            raise LimitExceeded(f"row {self.rows + 1}", len(encoded), limits.VALUE_BYTES, "bytes", advice)
+        self.rows += rows
+        yield encoded

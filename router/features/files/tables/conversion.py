@@ -1,0 +1,257 @@
+"""Convert the values of any source to the type of their column, or refuse them.
+
+SQLite stores a value that does not fit its column's type as it is, and a later query then misses or misreads it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+import struct
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from itertools import filterfalse
+from typing import Final
+
+import msgspec
+
+from raylite.policies.errors import ParameterError
+from raylite.policies.query import Value
+from raylite.router.features.files.tables import notation
+from raylite.router.features.files.tables.notes import date_note
+from raylite.router.features.files.tables.options import Wanted, shown, type_option
+
+_BOOLEANS: Final = {
+    **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
+    **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
+}
+_SPELLINGS: Final[dict[Value, int | None]] = {
+    **{
+        spell(word): truth for word, truth in _BOOLEANS.items() for spell in (str.lower, str.title, str.upper)
+    },
+    None: None,
+    0: 0,
+    1: 1,
+}
+"""The usual values of a BOOLEAN column, which need only a lookup."""
+_MISSING: Final = re.compile(notation.MISSING)
+_NUMBERS: Final = {
+    None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
+    ".": re.compile(notation.number_pattern("."), re.ASCII),
+    ",": re.compile(notation.number_pattern(","), re.ASCII),
+}
+_TO_PYTHON: Final = {
+    ".": str.maketrans("", "", f",{notation.GROUPS}"),
+    ",": str.maketrans(",", ".", f".{notation.GROUPS}"),
+}
+_LEADING_ZERO: Final = re.compile(r"[-+]?0\d")
+_SQLITE_NUMBER: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
+"""The text that a column with NUMERIC affinity converts."""
+_INTEGER_LIMIT: Final = 1 << 63
+_INTEGER_CHARACTERS: Final = 19
+_decode_vector: Final = msgspec.json.Decoder(list[float]).decode
+
+
+class _MisfitError(Exception):
+    """A value does not fit its column. The arguments are the reason and, optionally, advice."""
+
+
+class ColumnConverter:
+    """Converts the values of one column.
+
+    Attributes:
+        notes: The first note of each kind about a value that was changed, or that is stored with another type.
+    """
+
+    def __init__(self, name: str, wanted: Wanted) -> None:
+        self.name, self.wanted = name, wanted
+        self._decimal: str | None = None
+        self.notes: dict[str, str] = {}
+        self._vector_bytes = 0
+
+    def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> Sequence[Value]:
+        """Return the values to store. Raise `ParameterError` for the first one that does not fit.
+
+        Without a `decimal` separator, a number in a text must be written as in SQL.
+        """
+        self._decimal = decimal
+        if self.wanted is Wanted.OTHER:  # SQLite does this conversion
+            self._note_unusual(values)
+            return values
+        if self.wanted is Wanted.BOOLEAN and _SPELLINGS.keys() >= set(values):
+            return [_SPELLINGS[one] for one in values]
+        convert, converted = _CONVERSIONS[self.wanted], list[Value]()
+        for value in values:
+            try:
+                is_nan = isinstance(value, float) and math.isnan(value)
+                converted.append(None if value is None or is_nan else convert(self, value))
+            except _MisfitError as misfit:
+                reason, *advice = misfit.args
+                found = f"row {first_row + len(converted)} has {_shown(value)}, which {reason}"
+                raise misfit_error(self.name, self.wanted, found, *advice) from None
+        return converted
+
+    def _integer(self, value: float | str | bytes) -> Value:
+        number = self._number(value)
+        if number is None or isinstance(number, int):
+            return number
+        if not -_INTEGER_LIMIT <= number < _INTEGER_LIMIT:
+            raise _MisfitError("is beyond 64 bits")
+        if number != int(number):
+            raise _MisfitError("has a fraction", self._decimal_advice(value))
+        return int(number)
+
+    def _real(self, value: float | str | bytes) -> Value:
+        number = self._number(value)
+        return None if number is None else self._rounded(number, value)
+
+    def _numeric(self, value: float | str | bytes) -> Value:
+        number = self._number(value)
+        if not isinstance(number, Decimal):
+            return number
+        is_integer = -_INTEGER_LIMIT <= number < _INTEGER_LIMIT and number == int(number)
+        return int(number) if is_integer else self._rounded(number, value)
+
+    def _boolean(self, value: float | str | bytes) -> Value:
+        if isinstance(value, str):
+            if (truth := _BOOLEANS.get(value.strip().lower())) is not None or self._is_missing(value):
+                return truth
+        elif not isinstance(value, bytes) and value in (0, 1):
+            return int(value)
+        raise _MisfitError("is neither true nor false")
+
+    def _text(self, value: float | str | bytes) -> Value:
+        if isinstance(value, bytes):
+            self._note("is TEXT, but has BLOBs such as {}, which were stored as they are.", value)
+            return value
+        if isinstance(value, float):
+            self._note("is TEXT, so floating-point numbers such as {} were stored as text.", value)
+        return str(value)
+
+    def _blob(self, value: float | str | bytes) -> Value:
+        if isinstance(value, str):
+            if (blob := notation.hex_blob(value)) is not None:
+                return blob
+            if _elements(value):
+                advice = f"To store float32 vectors, pass {type_option(self.name, 'VECTOR')}."
+                raise _MisfitError("is a list of numbers", advice)
+        if not isinstance(value, bytes):
+            self._note("is BLOB, but has other values such as {}, which were stored as they are.", value)
+        return value
+
+    def _vector(self, value: float | str | bytes) -> Value:
+        blob = notation.hex_blob(value) if isinstance(value, str) else value
+        if isinstance(value, str) and blob is None:
+            if self._is_missing(value):
+                return None
+            if elements := _elements(value):
+                try:
+                    blob = struct.pack(f"<{len(elements)}f", *elements)
+                except OverflowError:
+                    raise _MisfitError("has a number that is too large for float32") from None
+                self._note("has lists such as {}, which were stored as float32 vectors.", value)
+        if not isinstance(blob, bytes) or not blob or len(blob) % 4:
+            raise _MisfitError("is not a list of numbers")
+        self._vector_bytes = self._vector_bytes or len(blob)
+        if len(blob) != self._vector_bytes:
+            raise _MisfitError(
+                f"has {len(blob) // 4} elements, not {self._vector_bytes // 4} as earlier rows"
+            )
+        return blob
+
+    def _note_unusual(self, values: Sequence[Value]) -> None:
+        texts = dict.fromkeys([one for one in values if type(one) is str])
+        if note := date_note(self.name, next(iter(texts), "")):
+            self.notes.setdefault("date", note)
+        if changed := next(filterfalse(_is_plain_number, filter(_SQLITE_NUMBER.fullmatch, texts)), ""):
+            self._note("has a type for which SQLite stores text such as {} as a number.", changed)
+
+    def _number(self, value: float | str | bytes) -> int | float | Decimal | None:
+        """Return the exact number that a value stands for, or None for the marker of a missing number."""
+        if isinstance(value, bytes):
+            raise _MisfitError("is not a number")
+        if not isinstance(value, str):
+            return value
+        text = value.strip().replace("\N{MINUS SIGN}", "-")
+        if not _NUMBERS[self._decimal].fullmatch(text):
+            if self._is_missing(text):
+                return None
+            raise _MisfitError("is not a number", self._decimal_advice(text))
+        if _LEADING_ZERO.match(text):
+            self._note("is numeric, so numbers such as {} lost their leading zeros.", value)
+        if self._decimal:
+            text = text.translate(_TO_PYTHON[self._decimal])
+        return int(text) if len(text) < _INTEGER_CHARACTERS and text.isdigit() else Decimal(text)
+
+    def _rounded(self, number: float | Decimal, value: Value) -> float:
+        real = float(number)
+        is_whole = not isinstance(number, Decimal) or number.as_tuple().exponent == 0
+        if real != number and (is_whole or notation.is_rounded(str(number))):
+            self.notes.setdefault("rounded", rounding_note(self.name, str(value)))
+        return real
+
+    def _is_missing(self, text: str) -> bool:
+        if is_missing := _MISSING.fullmatch(text.strip()) is not None:
+            self._note("has NULL in place of {} or a similar marker.", text)
+        return is_missing
+
+    def _decimal_advice(self, value: Value) -> str:
+        could_help = isinstance(value, str) and any(
+            pattern.fullmatch(value)
+            for decimal, pattern in _NUMBERS.items()
+            if decimal not in (None, self._decimal)
+        )
+        return notation.SET_DECIMAL if could_help else ""
+
+    def _note(self, template: str, value: Value) -> None:
+        if template not in self.notes:
+            self.notes[template] = f"Column {shown(self.name)} {template.format(_shown(value))}"
+
+
+_CONVERSIONS: Final[dict[Wanted, Callable[[ColumnConverter, float | str | bytes], Value]]] = {
+    Wanted.INTEGER: ColumnConverter._integer,
+    Wanted.REAL: ColumnConverter._real,
+    Wanted.NUMERIC: ColumnConverter._numeric,
+    Wanted.BOOLEAN: ColumnConverter._boolean,
+    Wanted.TEXT: ColumnConverter._text,
+    Wanted.BLOB: ColumnConverter._blob,
+    Wanted.VECTOR: ColumnConverter._vector,
+}
+
+
+def misfit_error(name: str, wanted: Wanted, found: str, advice: str = "") -> ParameterError:
+    """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
+    return ParameterError(
+        f"column {shown(name)} is {wanted}, but {found}",
+        advice or f"Correct the value, or load the column as text with {type_option(name, 'TEXT')}.",
+    )
+
+
+def rounding_note(name: str, number: str) -> str:
+    """Return the note for a number with more digits than a REAL keeps."""
+    return (
+        f"Column {shown(name)} has numbers such as {shown(number)}, which were rounded to a REAL of about 16 digits. "
+        f"To keep all digits, use a TEXT column, which {type_option(name, 'TEXT')} creates."
+    )
+
+
+def _elements(text: str) -> list[float]:
+    """Return the numbers of a JSON array, or none if the text is anything else."""
+    if text.lstrip().startswith("["):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+            return _decode_vector(text)
+    return []
+
+
+def _is_plain_number(text: str) -> bool:
+    """Return whether a number reads as it was written after SQLite has converted it."""
+    if text.removeprefix("-").isdigit():
+        return len(text) < _INTEGER_CHARACTERS and str(int(text)) == text
+    return repr(float(text)) == text
+
+
+def _shown(value: Value) -> str:
+    if isinstance(value, bytes):
+        return f"X'{value[:16].hex()}'" + "..." * (len(value) > 16)
+    return shown(value) if isinstance(value, str) else repr(value)

@@ -1,0 +1,240 @@
+"""Split a CSV file into columns of text. An empty cell is NULL, and `""` is empty text, as in PostgreSQL."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Iterator, Sequence
+from itertools import count, islice
+from typing import Any, BinaryIO, Final, TextIO, cast
+
+import pyarrow as pa
+import pyarrow.csv
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.features.files.tables.csv_layout import CsvError, Layout
+from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.text_files import check_empty_rows
+
+_SAMPLE_CHARACTERS: Final = 64 << 10
+_BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
+_BLOCK_COLUMNS: Final = 200
+"""Blocks are larger for each so many columns, because every column of a block has a fixed cost."""
+_LINE: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
+_QUOTING: Final = (
+    'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
+    "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
+)
+_SINGLE_LINES: Final = 100
+"""A quoted field that continues beyond a block for more lines than this is read in blocks."""
+
+
+class Lines:
+    """The lines of a text, in blocks. `name` is what messages call the text."""
+
+    def __init__(self, text: TextIO, name: str) -> None:
+        self._text, self.name = text, name
+        self._unread = io.StringIO(newline="")
+
+    def skip(self, count: int) -> None:
+        """Drop lines."""
+        for _ in islice(iter(self.next_line, ""), count):
+            pass
+
+    def sample(self) -> list[str]:
+        """Read the first lines."""
+        return _LINE.findall(self.next_block(_SAMPLE_CHARACTERS))
+
+    def next_block(self, characters: int) -> str:
+        """Read whole lines of about this length, or "" at the end."""
+        return (self._unread.read(characters) or self._text.read(characters)) + self.next_line()
+
+    def next_without_quote(self) -> str:
+        """Read one line, or many if they have no quote."""
+        if line := self._unread.readline():
+            return line
+        block = self.next_block(_SAMPLE_CHARACTERS)
+        if (quote := block.find('"')) < 0:
+            return block
+        end = 1 + max(block.rfind("\n", 0, quote), block.rfind("\r", 0, quote))
+        self._unread = io.StringIO(block[end:], newline="")
+        return block[:end] or self.next_line()
+
+    def next_line(self) -> str:
+        """Read a line, or "" at the end."""
+        line = self._unread.readline() or self._text.readline(limits.ROW_BYTES + 1)
+        if len(line) > limits.ROW_BYTES:
+            advice = "Check that the file is a CSV file."
+            raise LimitExceeded(f"a line of {self.name}", len(line), limits.ROW_BYTES, "characters", advice)
+        return line
+
+
+class CellReader:
+    """Reads the header and then the rows.
+
+    Attributes:
+        empty_rows: The number of rows so far that were skipped because all their cells are empty.
+        quoted_columns: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
+        first_joined_line: The first line of the first row that has several lines, or 0.
+    """
+
+    def __init__(self, lines: Lines, layout: Layout) -> None:
+        self._lines, self._layout = lines, layout
+        self._lines_before = layout.title_lines
+        self._quotes_everything = False
+        self._reads_quotes, self._watches_quotes = layout.quotes is not False, layout.quotes is None
+        self.empty_rows = self.first_joined_line = self._rows = 0
+        self.quoted_columns: set[int] = set()
+        delimiter = re.escape(layout.delimiter)
+        self._empty_row = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
+        self._blank = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        lines.skip(layout.title_lines)
+
+    def header(self) -> list[str]:
+        """Read the names of the columns."""
+        for cells, text, _ in self._parse([self._lines.next_line()]):
+            quoted = self._quoted(cells, text)
+            self._quotes_everything = all(quoted[: self._layout.width])
+            self._watches_quotes = self._watches_quotes and not any(quoted)
+            return cells[: self._layout.width]
+        return []
+
+    def blocks(self) -> Iterator[list[Any]]:
+        """Yield the rows as one Arrow array of text for each column."""
+        while block := self._lines.next_block(_BLOCK_CHARACTERS * (1 + self._layout.width // _BLOCK_COLUMNS)):
+            columns = [] if self._skip_blank(block) else self._split_plain(block)
+            if columns is None:
+                rows = [row for parsed in self._parse(_LINE.findall(block)) if (row := self._row(*parsed))]
+                columns = [pa.array(column, pa.string()) for column in zip(*rows, strict=True)]
+            if columns:
+                self._rows += len(columns[0])
+                yield columns
+            check_empty_rows(self._lines.name, self.empty_rows, self._rows)
+
+    def _skip_blank(self, block: str) -> bool:
+        """Count the lines of a block that has only empty rows, and return whether it is such a block."""
+        if block[:100].translate(self._blank) or block.translate(self._blank):
+            return False
+        lines = _count_lines(block)
+        self.empty_rows += lines
+        self._lines_before += lines
+        return True
+
+    def _split_plain(self, block: str) -> list[Any] | None:
+        """Parse a block with Arrow, which is several times faster, or return None if the block is not plain.
+
+        Arrow accepts a quote that is never closed, and reports no line numbers.
+        """
+        if (self._reads_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
+            return None
+        if "\r" in block:
+            block = block.replace("\r\n", "\n").replace("\r", "\n")
+        if self._empty_row.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
+            return None
+        data, names = block.encode(), [str(at) for at in range(self._layout.width)]
+        try:
+            table = pyarrow.csv.read_csv(
+                cast("BinaryIO", pa.BufferReader(data)),
+                pyarrow.csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=names),
+                pyarrow.csv.ParseOptions(delimiter=self._layout.delimiter, quote_char=False),
+                pyarrow.csv.ConvertOptions(
+                    column_types=dict.fromkeys(names, pa.string()), null_values=[""], strings_can_be_null=True
+                ),
+            )
+        except pa.ArrowInvalid:
+            return None
+        self._lines_before += table.num_rows
+        return [column.combine_chunks() for column in table.columns]
+
+    def _parse(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
+        """Yield the cells, the text and the line number of each row that starts in these lines."""
+
+        def continued() -> Iterator[str]:
+            yield from lines
+            size = 0
+            for number in count():  # a quoted field continues beyond the block
+                more = self._lines.next_line() if number < _SINGLE_LINES else self._lines.next_without_quote()
+                if not more:
+                    return
+                if (size := size + len(more)) > limits.ROW_BYTES:
+                    raise self._too_long(size, limits.ROW_BYTES)
+                lines.append(more)
+                yield more
+
+        reader: Any = self._layout.reader(continued())
+        start = 0
+        while start < len(lines):
+            line = self._lines_before + 1
+            try:
+                cells = next(reader)
+            except CsvError as error:
+                if "field limit" in str(error):
+                    raise self._too_long(sum(map(len, lines[start:])), limits.VALUE_BYTES) from None
+                is_closed = "expected after" in str(error)
+                problem = "has text after its closing quote" if is_closed else "is never closed"
+                raise ParameterError(
+                    f"a quoted field in line {line} of {self._lines.name} {problem}: {shown(lines[start])}",
+                    _QUOTING if is_closed else f"Check that the file is complete. {_QUOTING}",
+                ) from None
+            end = reader.line_num
+            if end == start + 1:
+                text = lines[start]
+                self._lines_before += 1
+            else:
+                text = "".join(lines[start:end])
+                self._lines_before += _count_lines(text)
+                self.first_joined_line = self.first_joined_line or line
+            yield cells, text, line
+            start = end
+
+    def _too_long(self, size: int, limit: int) -> LimitExceeded:
+        return LimitExceeded(
+            f"the row that starts in line {self._lines_before + 1} of {self._lines.name}",
+            size,
+            limit,
+            "characters",
+            "Store large values outside the database. If the row has no such value, look for a missing closing quote.",
+        )
+
+    def _row(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
+        """Return the values of a row, or None for an empty row."""
+        width = self._layout.width
+        has_quotes = self._reads_quotes and '"' in text
+        has_empty_text = has_quotes and '""' in text and "" in cells and not self._quotes_everything
+        if (
+            not has_empty_text
+            and not any(map(str.strip, cells))
+            and (not has_quotes or self._quotes_everything)
+        ):
+            self.empty_rows += 1
+            return None
+        if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
+            raise ParameterError(
+                f"line {line} of {self._lines.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
+                f"separated by {self._layout.delimiter!r}, but line {self._layout.title_lines + 1} has {width}: "
+                f"{shown(text.rstrip())}",
+                "Correct or remove that line. If the header or the delimiter is wrong, "
+                "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
+            )
+        if has_quotes and self._watches_quotes:
+            quoted = self._quoted(cells, text)
+            self.quoted_columns.update(at for at in range(width) if quoted[at] and cells[at])
+        if has_empty_text:
+            quoted = self._quoted(cells, text)
+            return [cell if cell or quoted[at] else None for at, cell in enumerate(cells[:width])]
+        return [cell or None for cell in cells[:width]] if "" in cells else cells[:width]
+
+    def _quoted(self, cells: Sequence[str], text: str) -> list[bool]:
+        """Return which cells were in quotes. Python's parser does not tell."""
+        found, at = [], 0
+        for cell in cells:
+            while self._layout.padded and text.startswith(" ", at):
+                at += 1
+            found.append(self._reads_quotes and text.startswith('"', at))
+            at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1
+        return found
+
+
+def _count_lines(text: str) -> int:
+    return text.count("\n") + text.count("\r") - text.count("\r\n") + (text[-1] not in "\r\n")

@@ -1,0 +1,124 @@
+"""Name the columns of a CSV file or a sheet. A first row that holds data is refused, because a load would lose it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
+
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.table_load import fold
+from raylite.router.features.files.tables.csv_layout import Layout, is_number
+from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.target import Target
+
+_FRACTION: Final = re.compile(r"-?\d+[.,]\d+")
+_YEAR: Final = re.compile(r"(?:1[89]|2[01])\d\d")
+_DIGITS: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
+_KINDS: Final = re.compile(
+    r"(?P<email>\S+@\S+\.\w+)|(?P<url>https?://\S+)|(?P<boolean>true|false)"
+    r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
+    re.IGNORECASE,
+)
+_CELL_CHARACTERS: Final = 200
+_RULE: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
+_ASSIGNMENT: Final = re.compile(r" *[^,;\t|=]+ = ")
+_TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE)
+_NO_HEADER: Final = "If the file has no header, pass `header=False` or `--no-header`."
+
+
+def check(layout: Layout, file: str) -> list[str]:
+    """Raise `ParameterError` if the header looks like the rows below it. Return a note if it only might be data."""
+    header, *rows = (
+        [cell.strip()[:_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
+    )
+    columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
+    alike = [name for name, cells in zip(header, columns, strict=True) if _is_alike(name, cells)]
+    line, text = layout.title_lines + 1, shown(layout.delimiter.join(header))
+    if is_number(header[0]) or any(map(_FRACTION.fullmatch, header)) or not _could_be_labels(alike):
+        raise ParameterError(
+            f"line {line} of {file} looks like data, not like column names: {text}",
+            f"{_NO_HEADER} If that line is the header, "
+            f"pass `skip_lines={layout.title_lines}` or `--skip-lines {layout.title_lines}`.",
+        )
+    if header in rows:
+        return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
+    if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
+        return [
+            f"Line {line} was read as the header, although {shown(doubtful[0])} looks like a value. {_NO_HEADER}"
+        ]
+    return []
+
+
+def column_names(header: Sequence[str], target: Target, notes: list[str]) -> list[str]:
+    """Return a distinct name for each column. `notes` receives the names that were made up."""
+    given = [one.strip().lstrip("\ufeff") for one in header]
+    reserved, taken = set(map(fold, given)), set[bytes]()
+    names = []
+    for position, (raw, trimmed) in enumerate(zip(header, given, strict=True), 1):
+        name = raw if target.column(raw) else trimmed or f"column_{position}"
+        while fold(name) in taken or (name not in (raw, trimmed) and fold(name) in reserved):
+            name = f"{name}_{position}"
+        if name not in (raw, trimmed):
+            reason = f"repeats the name {shown(trimmed)}" if trimmed else "has no name"
+            notes.append(f"Column {position} {reason}, so it was named {shown(name)}.")
+        taken.add(fold(name))
+        names.append(name)
+    return names
+
+
+def positional_names(width: int, target: Target, file: str) -> list[str]:
+    """Return the names for a file without a header."""
+    if not target.columns:
+        return [f"column_{position}" for position in range(1, width + 1)]
+    names = [one.name for one in target.columns.values() if not one.is_generated]
+    if len(names) != width:
+        raise ParameterError(
+            f"{file} has {width} columns, but table {shown(target.table)} has {len(names)}",
+            "Add a header to the file, so that columns are matched by name.",
+        )
+    return names
+
+
+def total_notes(last_row: Sequence[str]) -> list[str]:
+    """Return a note if the last row is labelled as a total."""
+    if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
+        return [f"The last row has {shown(total)}, so it may be a total. It was loaded like any row."]
+    return []
+
+
+def refuse_printed_table(lines: Sequence[str], file: str) -> None:
+    """Raise `ParameterError` for the output modes `table`, `markdown` and `line`, which are only for reading."""
+    filled = [line for line in lines[:4] if line.strip()]
+    is_ruled = (
+        len(lines) > 1 and _RULE.fullmatch(lines[1].strip()) and lines[0].count("|") >= lines[1].count("+")
+    )
+    is_title = is_ruled and "|" not in lines[0] and any(set(",;\t") & set(line) for line in lines[2:3])
+    if (is_ruled and not is_title) or (filled and all(map(_ASSIGNMENT.match, filled))):
+        raise ParameterError(
+            f"cannot load {file}, because it is a table that was printed for reading",
+            "Print it with `--mode csv` or `--mode json`. If it is CSV, set `delimiter=` or `--delimiter`.",
+        )
+
+
+def _is_alike(name: str, cells: Sequence[str]) -> bool:
+    """Return whether a name has the form of a value, and most cells below it have the same form."""
+    form = _form(name)
+    return bool(form) and 2 * sum(_form(cell) == form for cell in cells) > len(cells)
+
+
+def _form(cell: str) -> str:
+    """Return what dates, numbers, codes or addresses of one kind have in common, or "" for plain words."""
+    if kind := _KINDS.fullmatch(cell):
+        return kind.lastgroup or ""
+    form, numbers = _DIGITS.subn("0", cell)
+    return form if numbers else ""
+
+
+def _could_be_labels(names: Sequence[str]) -> bool:
+    """Return whether the names are years or ascending numbers, as in a table with a column for each."""
+    if all(map(_YEAR.fullmatch, names)):
+        return True
+    is_series = len(names) > 2 and all(map(str.isdecimal, names))
+    return is_series and all(int(one) < int(other) for one, other in pairwise(names))

@@ -1,0 +1,259 @@
+"""Find the delimiter and the header of a CSV file, from its first lines."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from importlib.util import find_spec, module_from_spec
+from typing import Any, Final, NamedTuple
+
+from raylite.policies import limits
+from raylite.policies.errors import ParameterError
+from raylite.router.features.files.tables.notation import MISSING
+from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.target import Target
+
+DELIMITERS: Final = ",;\t|"
+_SAMPLE_ROWS: Final = 200
+_TITLE_ROWS: Final = 30
+_SAMPLE_CELLS: Final = 1 << 15
+"""More than a spreadsheet has columns. The rest of a longer row says nothing new about the layout."""
+_LONE_COMMA: Final = re.compile(r"(?<!\d),|,(?!\d)")
+_EXCEL_HINT: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
+_NUMBER: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
+
+
+def _private_csv_module() -> Any:
+    """Load Python's CSV parser a second time, to raise its limit on fields without changing the application's."""
+    spec = find_spec("_csv")
+    assert spec is not None
+    assert spec.loader is not None
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    module.field_size_limit(limits.VALUE_BYTES)
+    return module
+
+
+_csv: Final = _private_csv_module()
+CsvError: Final[type[csv.Error]] = _csv.Error
+
+
+class Layout(NamedTuple):
+    """How a CSV file is laid out.
+
+    Attributes:
+        padded: A space follows each delimiter.
+        title_lines: The number of lines above the header, or above the first row if there is no header.
+        width: The number of columns. Trailing columns without a name or values are not counted.
+        quotes: Whether quotes enclose fields. None assumes that they do, although many TSV files have no quoting.
+        sample: The first rows, from the header on.
+        rival: Another delimiter that fits the first rows as well, or "".
+    """
+
+    delimiter: str
+    padded: bool = False
+    title_lines: int = 0
+    width: int = 0
+    quotes: bool | None = True
+    sample: Sequence[Sequence[str]] = ()
+    rival: str = ""
+
+    def reader(self, lines: Iterable[str], *, strict: bool = True) -> Iterator[list[str]]:
+        """Parse lines. The result reads no further than the end of the row that it returns."""
+        rows: Iterator[list[str]] = _csv.reader(
+            lines,
+            delimiter=self.delimiter,
+            skipinitialspace=self.padded,
+            strict=strict,
+            quoting=csv.QUOTE_NONE if self.quotes is False else csv.QUOTE_MINIMAL,
+        )
+        return rows
+
+
+class _Row(NamedTuple):
+    line: int
+    cells: list[str]
+
+    @property
+    def filled(self) -> set[int]:
+        return {at for at, cell in enumerate(self.cells) if cell.strip()}
+
+    @property
+    def has_number(self) -> bool:
+        return any(map(is_number, self.cells))
+
+
+class _Candidate(NamedTuple):
+    """A delimiter's layout, and its merits in the order of their weight."""
+
+    layout: Layout
+    names_columns: bool = False
+    fitting_share: float = 0
+    stray_quotes: int = 0
+
+    @property
+    def merit(self) -> tuple[float, ...]:
+        return self.names_columns, self.fitting_share, -self.stray_quotes
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a cell looks like a number in any notation."""
+    return _NUMBER.fullmatch(cell) is not None
+
+
+def detect(lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: Target) -> Layout:
+    """Return the layout. `lines` follow the `skipped` ones, and `usual` is the delimiter of the file's format.
+
+    Raises:
+        ParameterError: Two delimiters fit equally well.
+    """
+    delimiters = options.delimiter or usual + DELIMITERS.replace(usual, "")
+    if lines and (hint := _EXCEL_HINT.fullmatch(lines[0])):
+        lines, skipped, delimiters = lines[1:], skipped + 1, options.delimiter or hint[1]
+    candidates = [_try(lines, delimiter, options, target) for delimiter in delimiters]
+    merit = max(one.merit for one in candidates)
+    tied = [one.layout for one in candidates if one.merit == merit]
+    # Commas are common within the fields of a TSV file, and tabs are rare within any field.
+    if delimiters[0] == "\t" and candidates[0].layout.width > 1:
+        best = candidates[0].layout
+    else:
+        best = tied[0] if len(tied) == 1 or tied[0].width < 2 else _break_tie(tied, options, target)
+    return best._replace(title_lines=skipped + best.title_lines)
+
+
+def _break_tie(tied: Sequence[Layout], options: ReadOptions, target: Target) -> Layout:
+    """Choose among delimiters that each split every row into the same number of fields."""
+    columns = sum(not one.is_generated for one in target.columns.values())
+
+    def merit(layout: Layout) -> tuple[int, ...]:
+        cells = [cell for row in layout.sample[options.header :] for cell in row if "," in cell]
+        has_decimal_commas = options.decimal != "." and cells and not any(map(_LONE_COMMA.search, cells))
+        return (
+            not options.header and layout.width == columns,
+            layout.delimiter == "\t",
+            layout.delimiter != "," and options.decimal == ",",
+            layout.delimiter == ";" and bool(has_decimal_commas) and all(map(is_number, cells)),
+            layout.width,
+        )
+
+    best, second, *_ = sorted(tied, key=merit, reverse=True)
+    if merit(best) == merit(second):
+        raise ParameterError(
+            f"the delimiter is ambiguous: both {best.delimiter!r} and {second.delimiter!r} split each of the first "
+            f"rows into {best.width} fields",
+            "Set it with `delimiter=` or `--delimiter`.",
+        )
+    return best._replace(rival=second.delimiter)
+
+
+def _try(lines: Sequence[str], delimiter: str, options: ReadOptions, target: Target) -> _Candidate:
+    """Return the layout that follows from a delimiter, and how well it fits."""
+    layout = Layout(
+        delimiter, quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
+    )
+    rows = _sample(lines, layout)
+    if not rows:
+        return _Candidate(layout)
+    at = _table_start(rows, options, target)
+    rest = [cell for cell in rows[at].cells[1:] if cell]
+    if delimiter != " " and rest and all(cell.startswith(" ") for cell in rest):
+        layout = layout._replace(padded=True)
+        rows = _sample(lines, layout) or rows
+        at = _table_start(rows, options, target)
+    header, table = rows[at], rows[at:]
+    used = max(max(row.filled) + 1 for row in table) if options.header else len(header.cells)
+    width = min(used, len(header.cells))
+    layout = layout._replace(title_lines=header.line, width=width, sample=[row.cells for row in table])
+    names_columns = options.header and _names_columns(header, target)
+    if width < 2:
+        return _Candidate(layout, names_columns and at == 0 and len(target.columns) == 1)
+    fitting = sum(width <= len(row.cells) and max(row.filled) < width for row in table)
+    stray_quotes = sum('"' in cell for row in table for cell in row.cells)
+    return _Candidate(layout, names_columns, fitting / len(rows), stray_quotes)
+
+
+def _names_columns(row: _Row, target: Target) -> bool:
+    return all(target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.filled)
+
+
+def _table_start(rows: Sequence[_Row], options: ReadOptions, target: Target) -> int:
+    """Return the position of the header, or of the first row if there is no header."""
+    if options.skip_lines is not None:
+        return 0
+    if not options.header:
+        return next((at for at, row in enumerate(rows) if not row.cells[0].startswith("# ")), 0)
+    if len(rows[0].filled) == len(target.columns) and _names_columns(rows[0], target):
+        return 0
+    comments = _comment_rows(rows)
+    return comments + _header_position(rows[comments:])
+
+
+def _comment_rows(rows: Sequence[_Row]) -> int:
+    """Return the number of comments at the top. The last line that starts with # may be the header instead."""
+    marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
+    if len(rows) < 2:
+        return 0
+    last, following = rows[max(0, marked - 1)], rows[max(1, marked)]
+    is_prose = _has_spaces(last) and not any(cell.startswith(" ") for cell in following.cells)
+    is_complete = not any(re.fullmatch(MISSING, cell.strip()) for cell in following.cells[1:])
+    heads_numbers = (
+        is_complete and not following.has_number and any(row.has_number for row in rows[marked + 1 :])
+    )
+    if not marked:  # a title such as "Station Alpha, yearly mean"
+        return int(is_prose and heads_numbers and len(last.cells) == len(following.cells))
+    is_comment = len(last.cells) != len(following.cells) or (
+        (is_prose and not is_number(following.cells[0]))
+        or (heads_numbers and last.cells[0][1:2] in (" ", "#"))
+    )
+    return marked if is_comment else marked - 1
+
+
+def _has_spaces(row: _Row) -> bool:
+    return len(row.cells) > 1 and all(cell.startswith(" ") for cell in row.cells[1:])
+
+
+def _sample(lines: Sequence[str], layout: Layout) -> list[_Row]:
+    """Return the first rows that are not empty, each with the number of lines above it."""
+    rows: list[_Row] = []
+    reader: Any = layout.reader(lines, strict=False)
+    line = 0
+    with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read
+        for cells in reader:
+            del cells[_SAMPLE_CELLS:]
+            if any(map(str.strip, cells)):
+                rows.append(_Row(line, cells))
+            if len(rows) == _SAMPLE_ROWS:
+                break
+            line = reader.line_num
+    return rows
+
+
+def _header_position(rows: Sequence[_Row]) -> int:
+    """Return the position of the header. It is the first row, unless the rows above another are clearly a title."""
+    body = rows[len(rows) // 2 :]
+    [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
+    columns = set[int]().union(*[row.filled for row in body if len(row.cells) == width])
+    for at, row in enumerate(rows[:_TITLE_ROWS]):
+        # pandas and R leave the name of the first column empty.
+        if len(row.cells) == width and row.filled >= columns - {0}:
+            return at if at and _follows_title(rows, at, len(columns)) else 0
+        is_comment = row.cells[0].startswith("#") and len(row.cells) != width
+        is_apart = any(
+            rows[later + 1].line > rows[later].line + 1 for later in range(at, min(at + 5, len(rows) - 1))
+        )
+        if len(row.filled) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
+            return 0
+    return 0
+
+
+def _follows_title(rows: Sequence[_Row], at: int, columns: int) -> bool:
+    header, above = rows[at], rows[at - 1]
+    if is_number(header.cells[0]):
+        return False
+    if not header.has_number and any(row.has_number for row in rows[at + 1 :]):
+        return True
+    # Without numbers below the header, a single column whose values contain the delimiter looks much the same.
+    return header.line > above.line + 1 or (len(above.filled) == 1 and columns > 2)

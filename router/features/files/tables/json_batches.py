@@ -1,0 +1,323 @@
+"""Read a JSON array of objects, or a sequence of objects such as JSON Lines, as batches."""
+
+from __future__ import annotations
+
+import binascii
+import json
+import re
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, TextIO
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.features.table_load import fold
+from raylite.policies.query import Value
+from raylite.router.features.files.tables.batches import INTEGERS, PLAIN_TYPES, Batch, Kinds, Values
+from raylite.router.features.files.tables.conversion import misfit_error, rounding_note
+from raylite.router.features.files.tables.json_envelopes import Record, unwrapped
+from raylite.router.features.files.tables.notation import REAL_DIGITS, is_rounded
+from raylite.router.features.files.tables.notes import blob_note, date_note
+from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
+from raylite.router.features.files.tables.target import Target, check_column_count, check_column_names
+from raylite.router.features.files.tables.text_files import TextFile, check_empty_rows
+
+_BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
+_TOKEN_CHARACTERS: Final = 16
+"""An error this near to the end of the buffer may be due to a token that the buffer cuts in two."""
+_NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
+_SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
+_BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
+_LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
+"""Finds, among numbers that each follow a space, those with more digits than a float may keep."""
+_LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
+_INTEGER_CHARACTERS: Final = 20
+
+
+class _RepeatedKeyError(Exception):
+    """An object has a key twice, so that one of its values would be lost."""
+
+
+def _checked_object(pairs: list[tuple[str, Any]]) -> Record:
+    record = dict(pairs)
+    if len(record) < len(pairs):
+        for key, value in pairs:
+            if record[key] is not value and record[key] != value:
+                raise _RepeatedKeyError(key)
+    return record
+
+
+# A number with a fraction or an exponent stays as it is written, until the type of its column is known.
+_decode: Final = json.JSONDecoder(parse_float=msgspec.Raw, object_pairs_hook=_checked_object).raw_decode
+
+
+class _Scanner:
+    """Parses objects from a text with a buffer of bounded size. `position` counts the characters consumed."""
+
+    def __init__(self, text: TextIO, name: str) -> None:
+        self._text, self._name = text, name
+        self._buffer, self._at, self._dropped, self._lines = "", 0, 0, 1
+
+    @property
+    def position(self) -> int:
+        return self._dropped + self._at
+
+    def records(self) -> Iterator[Record]:
+        """Yield the objects at the top level, and those in arrays at the top level."""
+        while character := self.peek():
+            if character != "[":
+                yield self._object()
+                continue
+            self._at += 1
+            while self.peek() != "]":
+                yield self._object()
+                if self.peek() == ",":
+                    self._at += 1
+                elif self.peek() != "]":
+                    raise self._error("expected ',' or ']'", self._at)
+            self._at += 1
+
+    def peek(self) -> str:
+        """Skip white space and return the next character, or "" at the end."""
+        while not (found := _NOT_SPACE.search(self._buffer, self._at)):
+            self._at = len(self._buffer)
+            if not self._fill():
+                return ""
+        self._at = found.start()
+        return found[0]
+
+    def _object(self) -> Record:
+        if self.peek() != "{":
+            raise self._error("expected an object", self._at, _SHAPE)
+        while True:
+            try:
+                record, self._at = _decode(self._buffer, self._at)
+            except json.JSONDecodeError as error:
+                is_cut = error.pos > len(self._buffer) - _TOKEN_CHARACTERS or error.msg.startswith(
+                    "Unterminated"
+                )
+                if not (is_cut and self._fill()):
+                    raise self._error(error.msg.removesuffix(" at"), error.pos) from None
+            except _RepeatedKeyError as error:
+                problem = f"the key {shown(error.args[0])} has two values in the object"
+                raise self._error(problem, self._at, "Rename or remove one of them.") from None
+            except (ValueError, RecursionError):
+                raise self._error("a number is too long, or the nesting is too deep", self._at) from None
+            else:
+                assert isinstance(record, dict)
+                return record
+
+    def _fill(self) -> bool:
+        """Read more text. Reading at least as much as is pending keeps the time for a large object linear."""
+        pending = len(self._buffer) - self._at
+        if pending > limits.ROW_BYTES:
+            raise LimitExceeded(f"an object in {self._name}", pending, limits.ROW_BYTES, "characters", _SHAPE)
+        more = self._text.read(max(_BLOCK_CHARACTERS, pending))
+        if more:
+            self._lines += self._buffer.count("\n", 0, self._at)
+            self._buffer, self._dropped, self._at = self._buffer[self._at :] + more, self.position, 0
+        return bool(more)
+
+    def _error(self, problem: str, at: int, advice: str = "") -> ParameterError:
+        line, rest = self._lines + self._buffer.count("\n", 0, at), self._buffer[at : at + 100]
+        if not rest:
+            return ParameterError(
+                f"{self._name} ends too early, in line {line}", "Check that the file is complete."
+            )
+        return ParameterError(
+            f"cannot read line {line} of {self._name} as JSON: {problem} at {shown(rest.splitlines()[0])}",
+            advice,
+        )
+
+
+def json_batches(
+    file: TextFile, target: Target, options: ReadOptions, notes: list[str], *, is_document: bool
+) -> Iterator[Batch]:
+    """Yield the rows. In a document, unlike in JSON Lines, a single object may be an envelope around the rows."""
+    with file.open() as text:
+        scanner = _Scanner(text, file.name)
+        if not scanner.peek() and is_document:
+            raise ParameterError(f"there is nothing to load, because {file.name} is empty")
+        is_object = is_document and scanner.peek() == "{"
+        columns = _Columns(target, options, notes)
+        block: list[Record] = []
+        keys: set[str] = set()
+        end, empty = _BLOCK_CHARACTERS, 0
+        for record in unwrapped(scanner.records(), target, options.key, notes, is_object=is_object):
+            if record:
+                block.append(record)
+                keys.update(record)
+            else:
+                empty += 1
+            if scanner.position > end or len(block) * len(keys) > limits.LOAD_CHUNK_VALUES:
+                yield columns.batch(block)
+                block, keys, end = [], set(), scanner.position + _BLOCK_CHARACTERS
+                check_empty_rows(file.name, empty, columns.rows)
+                file.report()
+        yield columns.batch(block)
+        check_empty_rows(file.name, empty, columns.rows)
+        if empty:
+            notes.append(f"Empty objects were skipped: {empty:,}.")
+
+
+class _Columns:
+    """Turns records into batches. Keys that differ only in case are one column, as in SQLite."""
+
+    def __init__(self, target: Target, options: ReadOptions, notes: list[str]) -> None:
+        self._target, self._options, self._notes = target, options, notes
+        self._by_key: dict[str, _Column] = {}
+        self._by_name: dict[bytes, _Column] = {}
+        self.rows = 0
+
+    def batch(self, records: Sequence[Record]) -> Batch:
+        """Convert the next records."""
+        spellings: dict[_Column, list[str]] = {}
+        for key in dict.fromkeys(chain.from_iterable(records)):
+            spellings.setdefault(self._by_key.get(key) or self._add(key), []).append(key)
+        batch = {}
+        for column, keys in spellings.items():
+            found = [one.get(keys[0]) for one in records] if len(keys) == 1 else self._merged(records, keys)
+            values = column.convert(found, self.rows + 1)
+            if (existing := self._target.column(column.name)) and existing.has_default:
+                absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
+                values = Values(values.kinds, values.values, absent=absent)
+            batch[column.name] = values
+        self.rows += len(records)
+        return batch
+
+    def _add(self, key: str) -> _Column:
+        check_column_names([key])
+        if column := self._by_name.get(fold(key)):
+            self._notes.append(f"The keys {shown(column.name)} and {shown(key)} were loaded into one column.")
+        else:
+            check_column_count(len(self._by_name) + 1)
+            wanted = self._target.wanted(key, self._options)
+            column = self._by_name[fold(key)] = _Column(key, wanted, self._notes)
+        self._by_key[key] = column
+        return column
+
+    def _merged(self, records: Sequence[Record], keys: Sequence[str]) -> list[Any]:
+        found = []
+        for row, record in enumerate(records, self.rows + 1):
+            present = [key for key in keys if key in record]
+            if len(present) > 1:
+                raise ParameterError(
+                    f"row {row} has both {shown(present[0])} and {shown(present[1])}; SQLite ignores the case of names",
+                    "Rename one of them.",
+                )
+            found.append(record[present[0]] if present else None)
+        return found
+
+
+class _Column:
+    """Reads the notations that only JSON has. The `Encoder` then converts the values to the column's type."""
+
+    def __init__(self, name: str, wanted: Wanted | None, notes: list[str]) -> None:
+        self.name, self._wanted, self._notes = name, wanted, notes
+        self._has_values = self._is_rounded = False
+        self._has_encoded_blobs: bool | None = None
+
+    def convert(self, found: list[Any], first_row: int) -> Values:
+        """Convert the column's next values."""
+        if not self._has_values and (first := next((one for one in found if one is not None), None)):
+            self._has_values = True
+            if self._wanted is None and (note := date_note(self.name, first) or blob_note(self.name, first)):
+                self._notes.append(note)
+        if self._wanted in (Wanted.BLOB, Wanted.VECTOR):
+            found = self._with_blobs(found, first_row, self._wanted)
+        types = set(map(type, found))
+        if msgspec.Raw in types:
+            found = self._with_numbers(found)
+        if types - {msgspec.Raw} <= PLAIN_TYPES and Kinds.LARGE not in (values := Values.of(found)).kinds:
+            return values
+        try:
+            return Values.of([_value(one) for one in found])
+        except (UnicodeError, RecursionError):
+            raise ParameterError(
+                f"column {shown(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
+            ) from None
+
+    def _with_numbers(self, found: list[Any]) -> list[Any]:
+        """Replace the numbers that are still as written. A TEXT column keeps their digits."""
+        if self._wanted is Wanted.TEXT:
+            return [_written(one) if type(one) is msgspec.Raw else one for one in found]
+        numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
+        if _LONG_NUMBER.search(joined := b" ".join([b"", *numbers])) or _LARGE_EXPONENT.search(
+            joined.lower()
+        ):
+            if self._wanted in (Wanted.INTEGER, Wanted.NUMERIC):
+                found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
+            written = (_written(one) for one in found if type(one) is msgspec.Raw)
+            if not self._is_rounded and (rounded := next(filter(is_rounded, written), "")):
+                self._is_rounded = True
+                self._notes.append(rounding_note(self.name, rounded))
+        elif len(numbers) == len(found):
+            return list(map(float, found))
+        return [float(one) if type(one) is msgspec.Raw else one for one in found]
+
+    def _with_blobs(self, found: list[Any], first_row: int, wanted: Wanted) -> list[Any]:
+        """Decode base64, which the command line prints, and arrays of bytes, which the HTTP API sends.
+
+        Ordinary words can be valid base64, so the column must use these notations in every row or in none.
+        """
+        present = [at for at, one in enumerate(found) if one is not None]
+        if not present or self._has_encoded_blobs is False:
+            return found
+        decoded = list(found)
+        for at in present:
+            decoded[at] = _encoded_blob(found[at], has_byte_arrays=wanted is Wanted.BLOB)
+            if decoded[at] is None:
+                if self._has_encoded_blobs:
+                    problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
+                    raise misfit_error(self.name, wanted, problem)
+                self._has_encoded_blobs = False
+                return found
+        if self._has_encoded_blobs is None:
+            if all(isinstance(found[at], str) and _BARE_HEX.fullmatch(found[at]) for at in present):
+                problem = (
+                    f"row {first_row + present[0]} has {shown(found[present[0]])}, which can be hex or base64"
+                )
+                raise misfit_error(
+                    self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
+                )
+            self._has_encoded_blobs = True
+            notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
+            self._notes.append(
+                f"Column {shown(self.name)} is {wanted}, so its values were read as {notation}."
+            )
+        return decoded
+
+
+def _encoded_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
+    try:
+        if isinstance(value, str):
+            return binascii.a2b_base64(value, strict_mode=True)
+        return bytes(value) if has_byte_arrays and isinstance(value, list) else None
+    except (ValueError, TypeError):
+        return None
+
+
+def _written(number: msgspec.Raw) -> str:
+    return bytes(number).decode()
+
+
+def _exact(number: msgspec.Raw) -> int | msgspec.Raw:
+    """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
+    if len(number) <= REAL_DIGITS:
+        return number
+    whole, _, fraction = _written(number).partition(".")
+    return (
+        int(whole) if fraction and not fraction.strip("0") and len(whole) <= _INTEGER_CHARACTERS else number
+    )
+
+
+def _value(value: Any) -> Value:
+    match value:
+        case int():
+            return int(value) if value in INTEGERS else str(value)
+        case None | float() | str() | bytes():
+            return value
+        case _:
+            return msgspec.json.encode(value).decode()

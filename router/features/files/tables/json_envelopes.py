@@ -1,0 +1,115 @@
+"""Find the rows in JSON that wraps them in other objects, as APIs and `raylite execute --json` do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any, Final
+
+from raylite.policies.errors import ParameterError
+from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.target import Target, check_column_names, listed
+
+Record = dict[str, Any]
+
+_USUAL_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
+_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
+_DEPTH: Final = 3
+_ONE_ROW: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
+
+
+def unwrapped(
+    records: Iterator[Record], target: Target, key: str | None, notes: list[str], *, is_object: bool
+) -> Iterator[Record]:
+    """Return the rows of a file's top-level objects.
+
+    Args:
+        records: The objects.
+        target: The table. A key that is one of its columns is never taken for an envelope.
+        key: The key that holds the rows in each object, if the caller chose one.
+        notes: Receives what was assumed.
+        is_object: Whether the file is a JSON document that starts with an object.
+    """
+    if key is not None:
+        return chain.from_iterable(_at_key(one, key) for one in records)
+    first = list(islice(records, 2))
+    if is_object and len(first) == 1 and not _is_result(first[0]):
+        first = _search(first[0], target, notes)
+    records = chain(first, records)
+    if first and _is_result(first[0]) and not target.column("results"):
+        notes.append("The file holds the result of a query, so the rows were taken from the key 'results'.")
+        return _rows_of_results(records)
+    return records
+
+
+def _at_key(document: Record, key: str) -> list[Record]:
+    arrays = dict(_arrays(document, key.count(".") + 1))
+    if key not in arrays:
+        others = dict(_arrays(document, _DEPTH))
+        raise ParameterError(
+            f"an object in the file has no array of objects under the key {shown(key)}",
+            f"The keys with such arrays are {listed([*others])}." if others else "Omit `key=` or `--key`.",
+        )
+    return arrays[key]
+
+
+def _search(document: Record, target: Target, notes: list[str]) -> list[Record]:
+    is_row = all(map(target.column, document))
+    arrays = {} if is_row else dict(_arrays(document, _DEPTH))
+    usual = [key for key in arrays if key in _USUAL_KEYS or len(document) == 1 == len(arrays)]
+    filled = [key for key, rows in arrays.items() if rows]
+    keys = [key for key in usual if key in filled] or filled or usual[:1]
+    if len(keys) > 1:
+        raise ParameterError(
+            f"the file's object has several arrays of objects: {listed(keys)}",
+            f"Choose one with `key=` or `--key`. {_ONE_ROW}",
+        )
+    if not keys:
+        notes.append("The file holds a single object, which was loaded as one row.")
+        return [document]
+    notes.append(
+        f"The rows were taken from the key {shown(keys[0])}, and other keys were ignored. {_ONE_ROW}"
+    )
+    return arrays[keys[0]]
+
+
+def _arrays(document: Record, depth: int) -> Iterator[tuple[str, list[Record]]]:
+    """Yield each array of objects with its key. The keys of nested objects are joined by points."""
+    for key, value in document.items():
+        if isinstance(value, list) and all(isinstance(one, dict) for one in value):
+            yield key, value
+        elif isinstance(value, dict) and depth > 1:
+            yield from ((f"{key}.{inner}", rows) for inner, rows in _arrays(value, depth - 1))
+
+
+def _is_result(record: Record) -> bool:
+    """Return whether an object is the result of one statement, in the form of Cloudflare D1."""
+    return record.keys() >= _RESULT_KEYS and isinstance(record["results"], list | dict)
+
+
+def _rows_of_results(results: Iterator[Record]) -> Iterator[Record]:
+    has_rows = False
+    for result in results:
+        rows = _rows_of_result(result)
+        if rows and has_rows:
+            raise ParameterError(
+                "the file holds the rows of several statements",
+                "Save the result of one statement. To load them all, pass `key='results'` or `--key results`.",
+            )
+        has_rows = has_rows or bool(rows)
+        yield from rows
+
+
+def _rows_of_result(result: Record) -> list[Record]:
+    match result:
+        case {"columns": list(names), "rows": list(rows)} | {
+            "results": {"columns": list(names), "rows": list(rows)}
+        }:
+            check_column_names(names := [str(name) for name in names])
+            if all(isinstance(row, list) and len(row) == len(names) for row in rows):
+                return [dict(zip(names, row, strict=True)) for row in rows]
+        case {"results": list(rows)} if all(isinstance(row, dict) for row in rows):
+            return list(rows)
+    raise ParameterError(
+        "the file starts like the result of a query, but one of its objects has no valid rows"
+    )

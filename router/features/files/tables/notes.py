@@ -1,0 +1,44 @@
+"""Notes about columns that load as they are, but probably not as the user expects."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raylite.router.features.files.tables.notation import hex_blob
+from raylite.router.features.files.tables.options import shown, type_option
+
+_LOCAL_DATE: Final = re.compile(
+    r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
+)
+_PADDED_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)")
+
+
+def date_note(column: str, value: object) -> str:
+    """Return a note if the value is a date that SQLite does not understand, and otherwise ""."""
+    if not (isinstance(value, str) and _LOCAL_DATE.match(value)):
+        return ""
+    return (
+        f"Column {shown(column)} keeps dates such as {shown(value)} as they are written. "
+        "SQLite's date functions and sorting need YYYY-MM-DD."
+    )
+
+
+def blob_note(column: str, value: object) -> str:
+    """Return a note if the value is text that looks like an encoded BLOB, and otherwise ""."""
+    if not (isinstance(value, str) and (hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))):
+        return ""
+    return (
+        f"Column {shown(column)} keeps text such as {shown(value)} as it is written. "
+        f"To decode BLOBs, pass {type_option(column, 'BLOB')}."
+    )
+
+
+def boolean_note(column: str, value: object) -> str:
+    """Return a note if the value is text that SQLite does not take for true or false, and otherwise ""."""
+    if not (isinstance(value, str) and value.lower() in ("true", "false")):
+        return ""
+    return (
+        f"Column {shown(column)} keeps {shown(value)} as text. "
+        f"To store 1 and 0, pass {type_option(column, 'BOOLEAN')}."
+    )

@@ -1,0 +1,121 @@
+"""The options and the result of a load."""
+
+from __future__ import annotations
+
+import codecs
+import enum
+from typing import Final
+
+import msgspec
+
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.table_load import ColumnType, fold
+
+_DELIMITER_NAMES: Final = {"tab": "\t", "\\t": "\t"}
+_SHOWN_CHARACTERS: Final = 60
+
+
+class Wanted(enum.StrEnum):
+    """What a column holds, according to its table or to the `types` option. It decides how values are read.
+
+    NUMERIC is a number with or without a fraction, as in a DECIMAL column. VECTOR is a BLOB of float32 values.
+    OTHER is any other declared type, such as DATE, for which SQLite converts text that looks like a number.
+    """
+
+    INTEGER = "INTEGER"
+    REAL = "REAL"
+    NUMERIC = "NUMERIC"
+    BOOLEAN = "BOOLEAN"
+    TEXT = "TEXT"
+    BLOB = "BLOB"
+    VECTOR = "VECTOR"
+    OTHER = "OTHER"
+
+
+NEW_COLUMN_TYPES: Final = {
+    Wanted.INTEGER: ColumnType.INTEGER,
+    Wanted.REAL: ColumnType.REAL,
+    Wanted.TEXT: ColumnType.TEXT,
+    Wanted.BLOB: ColumnType.BLOB,
+    Wanted.BOOLEAN: ColumnType.INTEGER,
+    Wanted.VECTOR: ColumnType.BLOB,
+}
+"""The values of the `types` option, each with the type that its column has in a new table."""
+
+
+class Loaded(msgspec.Struct, frozen=True):
+    """The result of a successful load. All rows were committed in one transaction.
+
+    Attributes:
+        table: The table's name.
+        rows: The number of rows that the source had.
+        columns: The declared type of each loaded column, by name. A column with values of several types has `""`.
+        notes: What raylite assumed about the source, such as its encoding, and why a column of numbers became text.
+        bookmark: The database's bookmark after the load. A session that starts from it sees the rows.
+        served_by: The name of the primary that applied the load.
+    """
+
+    table: str
+    rows: int
+    columns: dict[str, str]
+    notes: tuple[str, ...]
+    bookmark: str
+    served_by: str
+
+
+class ReadOptions(msgspec.Struct):
+    """The arguments of `Database.load` that say how to read the source. Invalid ones raise `ParameterError`."""
+
+    kind: str | None = None
+    types: dict[str, str] = {}
+    encoding: str | None = None
+    delimiter: str | None = None
+    decimal: str | None = None
+    header: bool = True
+    skip_lines: int | None = None
+    quotes: bool | None = None
+    key: str | None = None
+    sheet: str | None = None
+
+    def __post_init__(self) -> None:
+        for name, kind in self.types.items():
+            if not isinstance(kind, str) or kind.upper() not in NEW_COLUMN_TYPES:
+                raise ParameterError(
+                    f"the type of column {name!r} must be one of {', '.join(NEW_COLUMN_TYPES)}, not {kind!r}"
+                )
+        if self.encoding is not None:
+            try:
+                "".encode(codecs.lookup(self.encoding).name)  # also rejects codecs such as "hex"
+            except LookupError:
+                raise ParameterError(
+                    f"there is no text encoding named {self.encoding!r}",
+                    "Use a name such as 'utf-8', 'cp1252' or 'shift_jis'.",
+                ) from None
+        if self.delimiter is not None:
+            self.delimiter = _DELIMITER_NAMES.get(self.delimiter, self.delimiter)
+            if len(self.delimiter) != 1 or self.delimiter in '"\r\n\0' or not self.delimiter.isascii():
+                raise ParameterError(
+                    f"the delimiter must be one ASCII character other than a quote, not {self.delimiter!r}"
+                )
+        if self.decimal not in (None, ".", ","):
+            raise ParameterError(f"the decimal separator must be '.' or ',', not {self.decimal!r}")
+        if self.skip_lines is not None and not (isinstance(self.skip_lines, int) and self.skip_lines >= 0):
+            raise ParameterError(f"the number of lines to skip must be 0 or more, not {self.skip_lines!r}")
+        for option, value in (("key", self.key), ("sheet", self.sheet)):
+            if not isinstance(value, str | None):
+                raise ParameterError(f"the {option} must be a name, not {value!r}")
+
+    def type_of(self, column: str) -> Wanted | None:
+        """Return the type that the caller chose for a column, if any."""
+        chosen = (kind for name, kind in self.types.items() if fold(name) == fold(column))
+        return next((Wanted(kind.upper()) for kind in chosen), None)
+
+
+def type_option(column: str, kind: str) -> str:
+    """Show how to choose the type of a column, for a message."""
+    return f"`types={{{shown(column)}: {kind!r}}}` or `--type`"
+
+
+def shown(text: str) -> str:
+    """Quote a user's text for a message, shortened and with control characters escaped."""
+    return repr(text) if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]!r}..."

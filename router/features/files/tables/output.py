@@ -1,0 +1,83 @@
+"""The file of a table export. It appears complete or not at all."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import BinaryIO, Final, Self, cast
+
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.storage.spool import translated
+from raylite.policies.features.table_load import ColumnType
+from raylite.router.features.files.tables.formats import Format
+from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, ParquetWriter, Rows, Writer
+from raylite.router.features.files.transfer import pipes
+from raylite.router.features.files.transfer.exporting import regular_target
+from raylite.router.features.files.transfer.moving import beside, publish
+
+_GZIP_LEVEL: Final = 6
+
+
+class Output:
+    """A context manager that writes to a temporary file, and removes it at the end. The other methods block."""
+
+    _writer: Writer
+    _raw: BinaryIO
+
+    def __init__(self, path: Path, table_format: Format, stop: Stop) -> None:
+        self._path, self._format, self._stop = path, table_format, stop
+        self._is_stream = pipes.is_stream(path) or pipes.descriptor_of(path) is not None
+        self._names, self._files = contextlib.ExitStack(), contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        if self._is_stream:
+            self._temporary = Path(
+                self._names.enter_context(tempfile.TemporaryDirectory(prefix="raylite-")), "rows"
+            )
+        else:
+            self._target = regular_target(self._path)
+            self._temporary = self._names.enter_context(beside(self._target))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._names, contextlib.suppress(OSError):  # files are open here only after an earlier error
+            self._files.close()
+
+    def start(self, table: Target, columns: Sequence[str], escape_formulas: bool) -> None:
+        """Create the file and write what precedes the rows."""
+        with translated(self._path):
+            self._raw = self._files.enter_context(self._temporary.open("xb"))
+            file: BinaryIO = self._raw
+            if self._path.suffix.lower() == ".gz":
+                file = cast("BinaryIO", self._files.enter_context(gzip.GzipFile("", "wb", _GZIP_LEVEL, file)))
+            if self._format is Format.PARQUET:
+                found = {name: table.column(name) for name in columns}
+                declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
+                spool = self._files.enter_context(tempfile.TemporaryFile(dir=self._temporary.parent))  # noqa: SIM115
+                self._writer = ParquetWriter(file, declared, spool)
+            elif self._format in (Format.JSON, Format.JSONL):
+                self._writer = JsonWriter(file, columns, as_lines=self._format is Format.JSONL)
+            else:
+                self._writer = CsvWriter(
+                    file, columns, "," if self._format is Format.CSV else "\t", escape_formulas
+                )
+
+    def write(self, rows: Rows) -> int:
+        """Write rows, and return the size of the file so far."""
+        with translated(self._path):
+            self._writer.write(rows)
+            return self._raw.tell()
+
+    def finish(self) -> int:
+        """Complete the file and move it to its path, or copy it to the pipe. Return its size."""
+        with translated(self._path):
+            self._writer.finish(self._stop.check)
+            self._files.close()
+        if not self._is_stream:
+            return publish(self._temporary, self._target)
+        pipes.send(self._temporary, self._path, self._stop)
+        return self._temporary.stat().st_size

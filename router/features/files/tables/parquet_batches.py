@@ -1,0 +1,209 @@
+"""Read a Parquet file as batches, in memory that does not depend on how well the file compresses."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import pyarrow as pa
+import pyarrow.parquet
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.features.files.tables.arrow_batches import ArrowSource, compute, time_text
+from raylite.router.features.files.tables.arrow_sizes import (
+    decoded_bytes,
+    leaves,
+    rows_at_a_time,
+    widest_bytes,
+)
+from raylite.router.features.files.tables.batches import Batch
+from raylite.router.features.files.tables.options import shown
+
+_BUFFER_BYTES: Final = 64 << 10
+_DECODED_BYTES: Final = 16 << 20
+"""The size that the rows of one read would have if each had the largest values of their row group."""
+_SAMPLE_ROWS: Final = 256
+_NUMBER_BYTES: Final = 8
+_LENGTH_BYTES: Final = 5
+"""More than the space that the length of a text and its null flag take in a page."""
+
+
+class _Group(NamedTuple):
+    """The decoded size of a row group, as far as its metadata and its dictionaries tell."""
+
+    least_bytes: int
+    most_bytes: int
+    repetitive: list[str]
+    """The columns that may be much larger than their pages."""
+
+
+class ParquetFile:
+    """One file. `name` is what messages call it. `advance` receives the fraction that was read, and may raise."""
+
+    _file: pa.NativeFile
+    _metadata: Any = None
+    _rows: int
+
+    def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
+        self._path, self._name, self._source, self._advance = path, name, source, advance
+
+    def batches(self) -> Iterator[Batch]:
+        """Yield the rows. Raise `ParameterError` if the file is damaged, and `LimitExceeded` if it is too large."""
+        try:
+            with pa.OSFile(str(self._path), "rb") as self._file:
+                reader = self._reader()
+                self._metadata = reader.metadata
+                # Some writers leave the file's own count of rows at 0.
+                self._rows = sum(self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups))
+                yield from self._source.from_stream(
+                    reader.schema_arrow, self._record_batches(reader), self._rows
+                )
+        except (pa.ArrowException, OSError, UnicodeError) as error:
+            reason = " ".join(str(error).split())[:200]
+            raise ParameterError(f"cannot read {self._name} as a Parquet file: {reason!r}") from error
+
+    def _reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
+        """Open the file. In nanoseconds, INT96 timestamps wrap around outside the years 1677 to 2262."""
+        return pyarrow.parquet.ParquetFile(
+            self._file, metadata=self._metadata, buffer_size=_BUFFER_BYTES, pre_buffer=False,
+            page_checksum_verification=True, coerce_int96_timestamp_unit=int96_unit, read_dictionary=read_dictionary,
+        )  # fmt: skip
+
+    def _record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
+        groups = [self._measure(number) for number in range(self._metadata.num_row_groups)]
+        self._check_size(groups, len(reader.schema_arrow))
+        int96, done = self._int96_columns(reader.schema_arrow), 0
+        is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
+        for number, group in enumerate(groups):
+            stored = self._metadata.row_group(number)
+            step = rows_at_a_time(stored.num_rows, stored.num_columns, stored.total_byte_size)
+            step = max(1, min(step, _DECODED_BYTES * stored.num_rows // max(1, group.most_bytes)))
+            wrapped = _read(self._reader("ns"), number, step, int96) if int96 else itertools.repeat(None)
+            for batch, finer in zip(_read(reader, number, step), wrapped, strict=False):
+                if finer is None:
+                    yield batch
+                else:
+                    yield _with_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
+                done += batch.num_rows
+                self._advance(done / max(done, self._rows, 1))
+        if done != self._rows:
+            raise ParameterError(
+                f"{self._name} is damaged: it has {done:,} rows, but its metadata says {self._rows:,}"
+            )
+
+    def _int96_columns(self, schema: pa.Schema) -> list[str]:
+        """Return the INT96 columns that are not nested."""
+        paths = [one.path for one in self._metadata.schema if one.physical_type == "INT96"]
+        plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
+        for path in paths:
+            if path not in plain:
+                self._source.note(path, "has nested INT96 timestamps, which were cut to microseconds.")
+        return plain
+
+    def _measure(self, number: int) -> _Group:
+        self._advance(0)
+        stored = self._metadata.row_group(number)
+        chunks = [stored.column(at) for at in range(stored.num_columns)]
+        least = 0
+        for chunk in chunks:
+            if chunk.physical_type == "BYTE_ARRAY" and not chunk.has_dictionary_page:
+                size = max(0, chunk.total_uncompressed_size - _LENGTH_BYTES * chunk.num_values)
+                if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
+                    what = f"a value in column {shown(chunk.path_in_schema)} of {self._name}"
+                    advice = "Store large values outside the database."
+                    raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
+                least += size
+        most, repetitive = 0, []
+        reader = self._encoded_reader(number)
+        for at, chunk in enumerate(chunks):
+            width = _sampled_width(reader, number, chunk) or self._metadata.schema.column(at).length
+            size = chunk.num_values * max(width, _NUMBER_BYTES)
+            most += max(size, chunk.total_uncompressed_size)
+            if _has_dictionary(chunk) and size > _NUMBER_BYTES * chunk.total_uncompressed_size:
+                repetitive.append(chunk.path_in_schema)
+        return _Group(least, most, repetitive)
+
+    def _encoded_reader(self, number: int) -> Any:
+        """Open the file so that the dictionaries of a row group are not expanded."""
+        stored = self._metadata.row_group(number)
+        columns = [at for at in range(stored.num_columns) if _has_dictionary(stored.column(at))]
+        return self._reader(read_dictionary=columns)
+
+    def _check_size(self, groups: list[_Group], columns: int) -> None:
+        """Refuse a file that is too large to load, before its rows fill the temporary disk."""
+        least = self._rows * columns + sum(one.least_bytes for one in groups)
+        may_exceed = sum(one.most_bytes for one in groups) > limits.TRANSFER_BYTES
+        counted = (
+            sum(map(decoded_bytes, batch.columns))
+            for number, group in enumerate(groups)
+            if may_exceed and group.repetitive
+            for batch in _read(
+                self._encoded_reader(number), number, limits.LOAD_CHUNK_VALUES, group.repetitive
+            )
+        )
+        for size in itertools.accumulate(counted, initial=least):
+            self._advance(0)
+            if size > limits.TRANSFER_BYTES:
+                advice = "Load the data in several parts."
+                raise LimitExceeded(f"the data in {self._name}", size, limits.TRANSFER_BYTES, "bytes", advice)
+
+
+def _read(reader: Any, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
+    yield from (reader.iter_batches(rows, row_groups=[group], columns=columns, use_threads=False))
+
+
+def _sampled_width(reader: Any, group: int, chunk: Any) -> int:
+    """Return the size of the largest text in a column chunk's dictionary, or else among its first values."""
+    if chunk.physical_type != "BYTE_ARRAY" or _has_only_nulls(chunk):
+        return 0
+    for rows, reads in ((1, 1), (_SAMPLE_ROWS, None)):  # the first rows may be empty
+        for batch in itertools.islice(_read(reader, group, rows, [chunk.path_in_schema]), reads):
+            if width := max((widest_bytes(leaf) for one in batch.columns for leaf in leaves(one)), default=0):
+                return width
+    return 0
+
+
+def _has_only_nulls(chunk: Any) -> bool:
+    return bool(chunk.is_stats_set and chunk.statistics.null_count == chunk.num_values)
+
+
+def _has_dictionary(chunk: Any) -> bool:
+    """Return whether Arrow can read a column chunk as the dictionary in which it stores text or bytes."""
+    encodings = " ".join(chunk.encodings)
+    return chunk.physical_type == "BYTE_ARRAY" and "DICTIONARY" in encodings and "DELTA" not in encodings
+
+
+def _with_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
+    """Append the last three digits to INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
+    for name in wrapped.schema.names:
+        micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
+        nanos = wrapped[name].view(pa.int64())
+        rest = compute.subtract(nanos, compute.multiply(micros, 1000))
+        if not compute.max(rest).as_py():
+            continue
+        if is_from_arrow:
+            micros = _unshifted(micros, rest)
+            rest = compute.subtract(nanos, compute.multiply(micros, 1000))
+        digits = compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
+        text = compute.binary_join_element_wise(micros.view(pa.timestamp("us")).cast(pa.string()), digits, "")
+        batch = batch.set_column(batch.schema.get_field_index(name), name, time_text(name, text))
+    return batch
+
+
+def _unshifted(micros: Any, rest: Any) -> Any:
+    """Correct the timestamps before 1970 that older versions of Arrow wrote with a negative time of day.
+
+    They are read 2^64 nanoseconds too late. That gives them nanoseconds in years in which Arrow cannot have any.
+    """
+    whole, fraction = divmod(1 << 64, 1000)
+    is_far = compute.greater(compute.abs(micros), whole // 2)
+    is_suspect = compute.and_(is_far, compute.less_equal(micros, whole))
+    is_certain = compute.and_(is_suspect, compute.not_equal(rest, 0))
+    if not compute.any(is_certain).as_py():
+        return micros
+    is_shifted = compute.or_(is_certain, compute.and_(is_suspect, compute.greater(micros, 0)))
+    shift = compute.if_else(compute.less(rest, fraction), whole + 1, whole)
+    return compute.if_else(is_shifted, compute.subtract(micros, shift), micros)

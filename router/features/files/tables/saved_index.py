@@ -1,0 +1,83 @@
+"""Load the index that pandas saved with Arrow or Parquet data, as for the data frame itself: only if it has a name.
+
+pandas stores an index as columns, or as a range in the schema's metadata if its values are evenly spaced.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+import pyarrow as pa
+
+from raylite.policies.features.table_load import fold
+from raylite.router.features.files.tables.batches import INTEGERS, Batch, Values
+from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.target import Target
+
+_UNNAMED: Final = re.compile(r"__index_level_\d+__")
+
+
+class _Range(msgspec.Struct):
+    name: str | int | None
+    start: int
+    stop: int
+    step: int
+
+
+class _Metadata(msgspec.Struct):
+    index_columns: list[str | _Range] = []
+
+
+class SavedIndex:
+    """The index of one source. `rows` is the source's length, or None if it is unknown or only a part of the frame.
+
+    Attributes:
+        notes: What is done with the index.
+    """
+
+    def __init__(self, schema: pa.Schema, rows: int | None, target: Target) -> None:
+        self.notes: list[str] = []
+        self._skipped: set[str] = set()
+        self._ranges: dict[str, range] = {}
+        try:
+            levels = msgspec.json.decode((schema.metadata or {}).get(b"pandas", b"{}"), type=_Metadata)
+        except (msgspec.DecodeError, UnicodeError):
+            self.notes.append("The pandas metadata is invalid, so an index that it describes was not loaded.")
+            return
+        for level in levels.index_columns:
+            if isinstance(level, _Range):
+                if level.name is not None and fold(str(level.name)) not in map(fold, schema.names):
+                    self._add_range(str(level.name), level, rows, target)
+            elif _UNNAMED.fullmatch(level) and level in schema.names and not target.column(level):
+                self._skipped.add(level)
+                self.notes.append(
+                    f"Column {shown(level)} is a pandas index without a name, so it was skipped."
+                )
+
+    def applied(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield the batches of the source with the named index, and without an unnamed one."""
+        start = 0
+        for batch in batches:
+            end = start + max((len(one.values) for one in batch.values()), default=0)
+            index = {name: Values.of(list(keys[start:end])) for name, keys in self._ranges.items()}
+            yield index | {name: column for name, column in batch.items() if name not in self._skipped}
+            start = end
+
+    def _add_range(self, name: str, level: _Range, rows: int | None, target: Target) -> None:
+        keys = range(level.start, level.stop, level.step or 1)
+        fits = rows is not None and not keys[rows:] and len(keys) == rows
+        if target.columns and not target.column(name):
+            self.notes.append(
+                f"The pandas index {shown(name)} was skipped, because the table lacks the column."
+            )
+        elif fits and level.step and all(one in INTEGERS for one in (*keys[:1], *keys[-1:])):
+            self._ranges[name] = keys
+            self.notes.append(f"Column {shown(name)} is the pandas index, which was saved as {keys}.")
+        else:  # Arrow keeps the metadata when rows are filtered or split
+            self.notes.append(
+                f"The pandas index {shown(name)} was not loaded. It was saved as {keys}, which may not match these "
+                "rows. Call `reset_index()` before you save or convert the data frame."
+            )

@@ -1,0 +1,148 @@
+"""Recognize the source of a load, and read it as batches. Everything here blocks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pyarrow as pa
+
+from raylite.policies.errors import ParameterError
+from raylite.router.features.files.tables.arrow_batches import ArrowSource
+from raylite.router.features.files.tables.batches import Batch
+from raylite.router.features.files.tables.csv_batches import CsvSource
+from raylite.router.features.files.tables.formats import Format, load_format, require_extra
+from raylite.router.features.files.tables.json_batches import json_batches
+from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.text_files import TextFile
+from raylite.router.features.files.transfer.moving import Step
+
+_PARQUET: Final = b"PAR1"
+_ZIP: Final = b"PK\x03\x04"
+_SAVE_AS_XLSX: Final = "Save it as .xlsx without a password, or as CSV."
+_UNPACK: Final = "Unpack it first. raylite reads plain and gzip files."
+_IMPORT: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
+_OTHER_FILES: Final = (
+    ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX),
+    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK),
+    ((b"SQLite format 3\0",), "a SQLite database", _IMPORT),
+    ((b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"), "SQL", _IMPORT),
+    ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
+    (
+        (b"<?xml", b"<!DOCTYPE", b"<!doctype", b"<html"),
+        "XML or HTML",
+        "Check the download, or convert the file.",
+    ),
+    ((b"```",), "a Markdown code block", "Remove the lines with backticks."),
+)
+_OPTION_FORMATS: Final = {
+    "delimiter": (Format.CSV, Format.TSV),
+    "quotes": (Format.CSV, Format.TSV),
+    "header": (Format.CSV, Format.TSV, Format.XLSX),
+    "skip_lines": (Format.CSV, Format.TSV, Format.XLSX),
+    "key": (Format.JSON, Format.JSONL),
+    "sheet": (Format.XLSX,),
+}
+
+
+class Reading:
+    """One pass over a source. `report` receives progress and may raise. `notes` collects what was assumed."""
+
+    def __init__(self, target: Target, options: ReadOptions, report: Callable[[Step], None]) -> None:
+        self._target, self._options, self._report = target, options, report
+        self._arrow = ArrowSource(target, options)
+        self.notes: list[str] = []
+
+    def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[Batch]:
+        """Read a regular file. `name` is the path that the caller gave, and `scratch` a path for a temporary file."""
+        try:
+            size = path.stat().st_size
+        except OSError as error:
+            raise ParameterError(f"cannot read {name}: {error.strerror}") from error
+        file = TextFile(path, name, lambda done: self._report(Step("reading", done, size)))
+        head = file.head()
+        for starts, what, advice in _OTHER_FILES:
+            if head.startswith(starts):
+                raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
+        found = load_format(Path(name), self._options.kind) or _format_of(head)
+        if head.startswith(_ZIP) and found is not Format.XLSX:
+            raise ParameterError(
+                f"{name} is a ZIP archive or a spreadsheet, not {found}",
+                "Unpack an archive first. For an Excel workbook, pass `kind='xlsx'` or `--format xlsx`.",
+            )
+        self._check_options(found, f"a {found} file" if found is not Format.XLSX else "an xlsx file")
+        if found in (Format.PARQUET, Format.XLSX):
+            read = self._from_parquet if found is Format.PARQUET else self._from_xlsx
+            return read(path, name, lambda part: self._report(Step("reading", int(part * size), size)))
+        if head.startswith(_PARQUET) and b"\0" in head:
+            raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
+        file.choose_encoding(self._options.encoding, self.notes)
+        if found in (Format.JSON, Format.JSONL):
+            is_document = found is Format.JSON
+            return json_batches(file, self._target, self._options, self.notes, is_document=is_document)
+        source = CsvSource(file, self._target, self._options, self.notes)
+        return source.batches("\t" if found is Format.TSV else ",", scratch, self._report)
+
+    def from_object(self, source: Any) -> Iterator[Batch]:
+        """Read a data frame or Arrow data."""
+        self._check_options(None, f"a {type(source).__name__}")
+        pandas = sys.modules.get("pandas")
+        if pandas is not None and isinstance(source, pandas.DataFrame):
+            return self._noted(self._arrow.from_pandas(source))
+        if isinstance(source, pa.Table | pa.RecordBatch):
+            return self._noted(self._arrow.from_stream(source.schema, [source], source.num_rows))
+        if hasattr(source, "__arrow_c_stream__"):
+            return self._noted(_from_stream(source, self._arrow))
+        is_dataset = type(source).__module__.startswith("ray.data")
+        raise ParameterError(
+            f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
+            "Use `raylite.write_dataset` for a Ray Dataset."
+            if is_dataset
+            else "Pass a list of dictionaries as `pyarrow.Table.from_pylist(rows)`.",
+        )
+
+    def _from_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+        # Only this format needs the memory and time of the import.
+        from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
+
+        return self._noted(ParquetFile(path, name, self._arrow, advance).batches())
+
+    def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+        require_extra("reading an Excel workbook", "openpyxl")
+        from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
+
+        return XlsxSource(path, name, self._target, self._options, self.notes).batches(advance)
+
+    def _noted(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        yield from batches
+        self.notes += self._arrow.notes.values()
+
+    def _check_options(self, found: Format | None, what: str) -> None:
+        """Refuse an option that would have no effect on this source."""
+        defaults = ReadOptions()
+        for option, formats in _OPTION_FORMATS.items():
+            if found not in formats and getattr(self._options, option) != getattr(defaults, option):
+                raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
+
+
+def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[Batch]:
+    try:
+        reader = (
+            source if isinstance(source, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(source)
+        )
+        yield from arrow.from_stream(reader.schema, reader, None)
+    except (pa.ArrowException, OSError) as error:
+        raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
+
+
+def _format_of(head: bytes) -> Format:
+    """Return the format of a file whose name does not tell."""
+    if head.startswith(_PARQUET):
+        return Format.PARQUET
+    if head.startswith(_ZIP):
+        return Format.XLSX
+    start = b"".join(head.translate(None, b"\0\xef\xbb\xbf\xff\xfe").split())
+    return Format.JSON if start.startswith((b'{"', b"[{", b"[]")) else Format.CSV

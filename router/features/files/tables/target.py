@@ -1,0 +1,133 @@
+"""The table that a load writes to, and the match between its columns and those of the source."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.features import vectors
+from raylite.policies.features.table_load import ColumnType, fold
+from raylite.policies.query import Value
+from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
+
+COLUMNS_SQL: Final = f"""
+    SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
+        SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
+        WHERE i.name GLOB '{vectors.PREFIX}*_anchor'
+    ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
+_LISTED_COLUMNS: Final = 12
+_AFFINITIES: Final = (
+    (("INT",), ColumnType.INTEGER),
+    (("CHAR", "CLOB", "TEXT"), ColumnType.TEXT),
+    (("BLOB",), ColumnType.BLOB),
+    (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
+)
+_WANTED: Final = (
+    (re.compile(r"(?<!PO)INT(?!ERVAL)"), Wanted.INTEGER),
+    (re.compile(r"CHAR|CLOB|TEXT"), Wanted.TEXT),
+    (re.compile(r"BLOB|BINARY|BYTEA"), Wanted.BLOB),
+    (re.compile(r"REAL|FLOA|DOUB"), Wanted.REAL),
+    (re.compile(r"BOOL"), Wanted.BOOLEAN),
+    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), Wanted.NUMERIC),
+    (re.compile(r"^(?!ANY$)."), Wanted.OTHER),
+)
+"""What declared types mean. The first match counts, as in SQLite's rules of affinity."""
+
+
+class Column(msgspec.Struct, frozen=True):
+    """A column of an existing table."""
+
+    name: str
+    declared: str
+    has_default: bool
+    is_generated: bool
+    has_vector_index: bool
+
+    @property
+    def wanted(self) -> Wanted | None:
+        """What the column holds, or None if it has no type."""
+        if self.has_vector_index:
+            return Wanted.VECTOR
+        return next((kind for pattern, kind in _WANTED if pattern.search(self.declared.upper())), None)
+
+    @property
+    def affinity(self) -> ColumnType | None:
+        """The type that SQLite converts values to, or None if the column has no type or is NUMERIC, such as DATE."""
+        declared = self.declared.upper()
+        return next((kind for words, kind in _AFFINITIES if any(one in declared for one in words)), None)
+
+
+class Target:
+    """A table and its columns. `columns` is empty if the table does not exist yet."""
+
+    def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
+        """`described` has the rows of `COLUMNS_SQL`."""
+        self.table = table
+        self.columns = {
+            fold(str(name)): Column(str(name), str(declared), *map(bool, flags))
+            for name, declared, *flags in described
+        }
+
+    def column(self, name: str) -> Column | None:
+        """Return the column of this name, or None if there is none."""
+        return self.columns.get(fold(name))
+
+    def wanted(self, name: str, options: ReadOptions) -> Wanted | None:
+        """Return the type that decides how a column of the source is read, or None if its values decide."""
+        column = self.column(name)
+        return options.type_of(name) or (column.wanted if column else None)
+
+    def takes(self, name: str) -> bool:
+        """Return whether to load a column of the source. Raise `ParameterError` if the table lacks the column."""
+        if (column := self.column(name)) is not None:
+            return not column.is_generated
+        if self.columns:
+            raise ParameterError(
+                f"table {shown(self.table)} has no column {shown(name)}; its columns are "
+                f"{listed([one.name for one in self.columns.values()])}",
+                "Add the column to the table, or rename or remove it in the source.",
+            )
+        return True
+
+
+def check_table_name(table: object) -> None:
+    """Raise `ParameterError` unless this can be the name of a table."""
+    if not isinstance(table, str) or not table or not _is_identifier(table):
+        raise ParameterError(f"the table's name must be non-empty text without NUL characters, not {table!r}")
+
+
+def check_column_count(count: int) -> None:
+    """Raise `LimitExceeded` unless SQLite can have so many columns in one table."""
+    if count > limits.LOAD_COLUMNS:
+        raise LimitExceeded(
+            "the number of columns", count, limits.LOAD_COLUMNS, "columns", "Load fewer columns."
+        )
+
+
+def check_column_names(names: Sequence[str]) -> None:
+    """Raise unless SQLite can have these columns in one table."""
+    check_column_count(len(names))
+    seen: set[bytes] = set()
+    for name in names:
+        if not _is_identifier(name):
+            raise ParameterError(f"the column name {shown(name)} has a NUL character or is not valid Unicode")
+        if fold(name) in seen:
+            raise ParameterError(
+                f"the source has several columns named {shown(name)}; SQLite ignores the case of names",
+                "Rename one of them.",
+            )
+        seen.add(fold(name))
+
+
+def listed(names: Sequence[str]) -> str:
+    """List column names for a message."""
+    return ", ".join(map(shown, names[:_LISTED_COLUMNS])) + (", ..." if len(names) > _LISTED_COLUMNS else "")
+
+
+def _is_identifier(name: str) -> bool:
+    return "\0" not in name and not any("\ud800" <= one <= "\udfff" for one in name)

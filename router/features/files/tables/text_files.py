@@ -1,0 +1,152 @@
+"""Open a table file that may be compressed, and find its text encoding."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import gzip
+import io
+import re
+import zlib
+from collections.abc import Callable, Generator
+from pathlib import Path
+from typing import BinaryIO, Final, TextIO, cast
+
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.features.files.tables.options import shown
+
+_BLOCK_BYTES: Final = 1 << 20
+_HEAD_BYTES: Final = 4096
+_EMPTY_ROWS: Final = 1 << 21
+"""Twice the rows of an Excel sheet, which can all be saved as empty rows."""
+_GZIP: Final = b"\x1f\x8b"
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+    (codecs.BOM_UTF8, "utf-8-sig"),
+)
+_WINDOWS_ENCODINGS: Final = [f"cp{number}" for number in (*range(1250, 1259), 874, 932, 949, 950)] + [
+    "gb18030"
+]
+_NOT_WESTERN: Final = re.compile(
+    r"[^\0-\x7f\xa0]{4}|(?<![A-Za-z])[À-ÿ]{2,}(?![A-Za-z])|[a-z][À-ÖØ-ÞŠŽŸŒ]|[ƒˆ˜†‡¤¦¨¬¯¸\ufffd]"
+    r"|[A-Za-z][‚„‹¡¢£¥¶¿¼½¾]|[¹³¼¾][A-Za-zÀ-ÖØ-öø-ÿ]|[A-Za-z][“•™][A-Za-z]"
+)
+"""Character sequences that appear when text in another encoding is read as Windows-1252."""
+_UTF8_CHARACTER: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
+"""Latin letters and punctuation in UTF-8, which Windows-1252 text does not have by chance."""
+_CHOOSE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
+
+
+class TextFile:
+    """A regular file with text. `name` is what messages call it. `advance` receives the offset, and may raise."""
+
+    def __init__(self, path: Path, name: str, advance: Callable[[int], None]) -> None:
+        self.path, self.name, self._advance = path, name, advance
+        self._encoding = "utf-8"
+        self._raw: BinaryIO | None = None
+
+    def head(self) -> bytes:
+        """Return the first bytes, decompressed."""
+        with self._open_bytes() as file:
+            return file.read(_HEAD_BYTES)
+
+    def choose_encoding(self, given: str | None, notes: list[str]) -> None:
+        """Settle the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
+        head = self.head()
+        if marked := next((name for mark, name in _MARKS if head.startswith(mark)), None):
+            self._encoding = marked
+        elif given is not None:
+            self._encoding = given
+        elif head.count(0) > len(head) // 4:
+            self._encoding = "utf-16-le" if head[1::2].count(0) > head[::2].count(0) else "utf-16-be"
+        elif line := self._first_bad_line("utf-8"):
+            self._check_western(line)
+            self._encoding = "cp1252"
+            notes.append(
+                f"Line {line} is not UTF-8, so the file was read as Windows-1252. "
+                "If accented letters look wrong, name the encoding with `encoding=` or `--encoding`."
+            )
+
+    @contextlib.contextmanager
+    def open(self) -> Generator[TextIO]:
+        """Open the text. Line ends are not translated."""
+        try:
+            with self._open_bytes() as file, io.TextIOWrapper(file, self._encoding, newline="") as text:
+                yield text
+        except UnicodeError as error:
+            line = self._first_bad_line(self._encoding)
+            encoding = self._encoding.removesuffix("-sig")
+            raise ParameterError(
+                f"line {line} of {self.name} is not valid {encoding} text", _CHOOSE
+            ) from error
+
+    def report(self) -> None:
+        """Report how far the open file has been read."""
+        if self._raw is not None:
+            self._advance(self._raw.tell())
+
+    @contextlib.contextmanager
+    def _open_bytes(self) -> Generator[BinaryIO]:
+        try:
+            with self.path.open("rb") as raw:
+                self._raw = raw
+                yield cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if raw.peek(2)[:2] == _GZIP else raw
+        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+            raise ParameterError(f"the gzip file {self.name} is truncated or corrupt: {error}") from error
+        except OSError as error:
+            raise ParameterError(f"cannot read {self.name}: {error.strerror}") from error
+
+    def _first_bad_line(self, encoding: str) -> int:
+        """Return the number of the first line that the encoding cannot decode, or 0 if there is none."""
+        decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+        with self._open_bytes() as file:
+            while True:
+                block = file.read(_BLOCK_BYTES)
+                try:
+                    line += decoder.decode(block, final=not block).count("\n")
+                except UnicodeDecodeError as error:
+                    return line + error.object[: error.start].decode(encoding, "replace").count("\n")
+                except UnicodeError:  # "utf-16" was given for a file without a byte order mark
+                    return line
+                if not block:
+                    return 0
+                self._advance(0)
+
+    def _check_western(self, line: int) -> None:
+        """Raise unless all of the file is plausible as Windows-1252."""
+        with self._open_bytes() as file:
+            while block := file.read(_BLOCK_BYTES):
+                self._advance(0)
+                if block.isascii():
+                    continue
+                if _NOT_WESTERN.search(block.decode("cp1252", "replace")) or _UTF8_CHARACTER.search(block):
+                    raise ParameterError(
+                        f"line {line} of {self.name} is not UTF-8 text{_hint(block)}", _CHOOSE
+                    )
+
+
+def check_empty_rows(name: str, empty: int, rows: int) -> None:
+    """Refuse a file of almost nothing but empty rows. They compress so well that a small file could take hours."""
+    if empty > (allowed := _EMPTY_ROWS + 2 * rows):
+        raise LimitExceeded(
+            f"the number of empty rows in {name}", empty, allowed, "rows", "Remove the empty rows."
+        )
+
+
+def _hint(block: bytes) -> str:
+    """Suggest an encoding. A guess from a few words is often wrong, so raylite never acts on it."""
+    lines = [one for one in block.splitlines() if not one.isascii()]
+    for line in lines:
+        with contextlib.suppress(UnicodeDecodeError):
+            return f", although other lines are, such as {shown(line.decode())}"
+    try:
+        from charset_normalizer import from_bytes  # noqa: PLC0415 - it is in an extra
+    except ImportError:
+        return ""
+    guess = from_bytes(b"\n".join(lines[:1000]), cp_isolation=_WINDOWS_ENCODINGS).best()
+    if guess is None:
+        return ""
+    return f"; the encoding may be {guess.encoding!r}, which gives {shown(str(guess).splitlines()[0])}"

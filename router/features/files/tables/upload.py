@@ -1,0 +1,31 @@
+"""Write the file that a load uploads. See `raylite.policies.features.table_load` for its format."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import msgspec
+
+from raylite.actors.storage.spool import translated
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded
+from raylite.policies.features.table_load import LENGTH_BYTES, TableLoad
+
+
+def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
+    """Append encoded chunks. `check` is called after each, and may raise."""
+    with translated(path), path.open("ab") as file:
+        for chunk in chunks:
+            file.writelines((len(chunk).to_bytes(LENGTH_BYTES), chunk))
+            if file.tell() > limits.TRANSFER_BYTES:
+                advice = "Load the data in several parts."
+                raise LimitExceeded("the data to load", file.tell(), limits.TRANSFER_BYTES, "bytes", advice)
+            check()
+
+
+def write_trailer(path: Path, load: TableLoad) -> None:
+    """Complete the file."""
+    encoded = msgspec.msgpack.encode(load)
+    with translated(path), path.open("ab") as file:
+        file.writelines((encoded, len(encoded).to_bytes(LENGTH_BYTES)))

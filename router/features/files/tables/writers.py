@@ -1,0 +1,144 @@
+"""Write rows as CSV, TSV, JSON, JSON Lines or Parquet. Everything here blocks."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, BinaryIO, Final, Protocol
+
+import msgspec
+
+from raylite.policies.errors import ParameterError
+from raylite.policies.features.table_load import LENGTH_BYTES, ColumnType
+from raylite.policies.query import Value
+from raylite.router.features.files.tables.batches import BLOB_PREFIX, Kinds, Values
+from raylite.router.features.files.tables.options import shown
+
+Rows = Sequence[Sequence[Value]]
+
+_NEEDS_QUOTES: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
+"""Every delimiter that a reader might detect is quoted, not only the file's own."""
+_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
+_ROW_GROUP_BYTES: Final = 16 << 20
+
+
+class Writer(Protocol):
+    """Writes one table to a file."""
+
+    def write(self, rows: Rows) -> None:
+        """Write the next rows."""
+        ...
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """Complete the file. `check` is called during long work, and may raise."""
+        ...
+
+
+class CsvWriter:
+    """Writes NULL as an empty field and empty text as `""`."""
+
+    def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
+        self._file, self._delimiter, self._escape_formulas = file, delimiter, escape_formulas
+        self.write([columns])
+
+    def write(self, rows: Rows) -> None:
+        """See `Writer`."""
+        lines = [self._delimiter.join(map(self._field, row)) for row in rows]
+        # Readers skip a row in which every field is empty.
+        text = "".join([f"{line}\n" if line.strip(self._delimiter) else f'""{line}\n' for line in lines])
+        self._file.write(text.encode())
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """See `Writer`."""
+
+    def _field(self, value: Value) -> str:
+        if isinstance(value, str):
+            if self._escape_formulas and _FORMULA.match(value):
+                value = f"'{value}"
+            return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES.search(value) else value
+        if isinstance(value, bytes):
+            return BLOB_PREFIX + value.hex()
+        return "" if value is None else repr(value)
+
+
+class JsonWriter:
+    """Writes one object on each line, within an array unless `as_lines` is set."""
+
+    def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
+        self._file, self._columns, self._as_lines = file, columns, as_lines
+        self._has_rows = False
+
+    def write(self, rows: Rows) -> None:
+        """See `Writer`."""
+        objects = [dict(zip(self._columns, map(_json_value, row), strict=True)) for row in rows]
+        if self._as_lines:
+            self._file.write(msgspec.json.Encoder().encode_lines(objects))
+        elif objects:
+            self._file.write(b",\n" if self._has_rows else b"[\n")
+            self._file.write(b",\n".join(map(msgspec.json.encode, objects)))
+            self._has_rows = True
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """See `Writer`."""
+        if not self._as_lines:
+            self._file.write(b"\n]\n" if self._has_rows else b"[]\n")
+
+
+def _json_value(value: Value) -> object:
+    if isinstance(value, bytes):
+        return BLOB_PREFIX + value.hex()
+    if isinstance(value, float) and math.isinf(value):
+        return msgspec.Raw(b"9e999" if value > 0 else b"-9e999")  # as SQLite's JSON functions write it
+    return value
+
+
+class ParquetWriter:
+    """Keeps the rows in `spool` until `finish`, because a Parquet column has one type and a SQLite column need not.
+
+    `columns` has the type to use for each column that turns out to hold only NULL.
+    """
+
+    def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
+        self._file, self._columns, self._spool = file, columns, spool
+        self._kinds = dict.fromkeys(columns, Kinds.NONE)
+
+    def write(self, rows: Rows) -> None:
+        """See `Writer`."""
+        if not rows:
+            return
+        columns = list(zip(*rows, strict=True))
+        for name, values in zip(self._columns, columns, strict=True):
+            kinds = self._kinds[name] = self._kinds[name] | Values.of(values).kinds
+            if kinds and kinds.column_type is ColumnType.ANY:
+                found = [f"{one.name}".replace("LARGE", "INTEGER beyond 2^53") for one in kinds]
+                raise ParameterError(
+                    f"column {shown(name)} has values of several types ({', '.join(found)}), "
+                    "but a Parquet column has one type",
+                    "Export a view that uses CAST, or export as CSV or JSON.",
+                )
+        encoded = msgspec.msgpack.encode(columns)
+        self._spool.writelines((len(encoded).to_bytes(LENGTH_BYTES), encoded))
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """See `Writer`."""
+        import pyarrow as pa  # noqa: PLC0415 - the other formats work without the extra
+        import pyarrow.parquet  # noqa: PLC0415
+
+        types: dict[ColumnType, Any] = {
+            ColumnType.INTEGER: pa.int64(), ColumnType.REAL: pa.float64(), ColumnType.BLOB: pa.binary(),
+        }  # fmt: skip
+        chosen = {name: self._kinds[name].column_type or declared for name, declared in self._columns.items()}
+        schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
+        end = self._spool.tell()
+        self._spool.seek(0)
+        with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
+            while self._spool.tell() < end:
+                group, group_end = [], min(end, self._spool.tell() + _ROW_GROUP_BYTES)
+                while self._spool.tell() < group_end:
+                    check()
+                    length = int.from_bytes(self._spool.read(LENGTH_BYTES))
+                    group.append(
+                        pa.record_batch(msgspec.msgpack.decode(self._spool.read(length)), schema=schema)
+                    )
+                writer.write_table(pa.Table.from_batches(group))

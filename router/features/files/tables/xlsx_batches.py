@@ -1,0 +1,287 @@
+"""Read one sheet of an Excel workbook as batches. Its header is found as in a CSV file, but its cells have types."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import enum
+import functools
+import itertools
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from openpyxl.styles.numbers import is_date_format, is_timedelta_format
+from openpyxl.utils import get_column_letter
+from openpyxl.utils.datetime import WINDOWS_EPOCH, from_excel
+
+from raylite.policies import limits
+from raylite.policies.errors import ParameterError
+from raylite.policies.query import Value
+from raylite.router.features.files.tables import csv_header, csv_layout
+from raylite.router.features.files.tables.batches import EXACT_INTEGER, INTEGERS, Batch, Values
+from raylite.router.features.files.tables.csv_layout import Layout
+from raylite.router.features.files.tables.notes import date_note
+from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
+from raylite.router.features.files.tables.target import Target, check_column_count, check_column_names, listed
+from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
+
+_SAMPLE_ROWS: Final = 200
+_SAMPLE_CHARACTERS: Final = 200
+_MISSING_LEAP_DAY: Final = 60
+"""The number of 29 February 1900, a day that exists only in Excel."""
+_LITERALS: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
+_PADDED: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
+_NUMBER_TEXT: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
+_BREAKS: Final = str.maketrans("\t\r\n\0", "    ")
+_NUMERIC: Final = (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC, Wanted.BOOLEAN)
+
+
+class _Shown(enum.Enum):
+    """What a number format makes of a number."""
+
+    NUMBER = enum.auto()
+    PERCENT = enum.auto()
+    PADDED = enum.auto()
+    DURATION = enum.auto()
+    DATE = enum.auto()
+    TIME = enum.auto()
+
+
+class XlsxSource:
+    """One workbook. `name` is what messages call it, and `notes` receives what was changed or assumed."""
+
+    _workbook: Workbook
+
+    def __init__(self, path: Path, name: str, target: Target, options: ReadOptions, notes: list[str]) -> None:
+        self._path, self._name, self._target, self._options, self._notes = path, name, target, options, notes
+        self._noted: set[tuple[str, str]] = set()
+
+    def batches(self, advance: Callable[[float], None]) -> Iterator[Batch]:
+        """Yield the rows. `advance` receives the fraction that was read, and may raise."""
+        with open_workbook(self._path, self._name, advance) as self._workbook:
+            sheet = self._choose_sheet()
+            with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
+                rows = (one for one in all_rows if one[0].row > (self._options.skip_lines or 0))
+                sample = list(itertools.islice(rows, _SAMPLE_ROWS))
+                names, top = self._columns(sample, sheet)
+                body = itertools.chain((one for one in sample if one[0].row >= top), rows)
+                yield from self._batches(body, names)
+        self._note_layout(sheet, names, top)
+
+    def _choose_sheet(self) -> Sheet:
+        sheets, chosen = self._workbook.sheets, self._options.sheet
+        advice = "Name one with `sheet=` or `--sheet`."
+        if chosen is not None:
+            if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
+                return found[0]
+            names = listed([one.name for one in sheets])
+            raise ParameterError(f"{self._name} has no sheet {shown(chosen)}; its sheets are {names}", advice)
+        filled = [one for one in sheets if len(sheets) == 1 or self._has_cells(one)]
+        visible = [one for one in filled if not one.is_hidden] or filled
+        if not visible:
+            raise ParameterError(f"there is nothing to load, because {self._name} has no sheet with data")
+        if len(visible) > 1:
+            names = listed([one.name for one in visible])
+            raise ParameterError(f"{self._name} has several sheets with data: {names}", advice)
+        if hidden := [one.name for one in filled if one is not visible[0]]:
+            self._notes.append(
+                f"Sheet {shown(visible[0].name)} was loaded, but not the hidden {listed(hidden)}."
+            )
+        return visible[0]
+
+    def _has_cells(self, sheet: Sheet) -> bool:
+        with contextlib.closing(self._workbook.rows(sheet)) as rows:
+            try:
+                return any(rows)
+            except ParameterError:  # it is reported if this sheet is loaded
+                return True
+
+    def _columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
+        """Return the name of each column by its number, and the number of the first row below the header."""
+        options = msgspec.structs.replace(self._options, delimiter="\t", quotes=False)
+        texts = {row[0].row: {one.column: self._label(one) for one in row} for row in sample}
+        texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
+        if not texts:
+            raise ParameterError(
+                f"there is nothing to load, because sheet {shown(sheet.name)} has no header or rows"
+            )
+        top = _layout(texts, options, self._target).title_lines + 1
+        if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
+            self._notes.append(
+                f"The table starts in row {top}. The text above it was skipped: {shown(title)}."
+            )
+        # Without its title, the table may start further to the right.
+        table = {number: row for number, row in texts.items() if number >= top}
+        layout = _layout(table, msgspec.structs.replace(options, skip_lines=0), self._target)
+        numbers = _column_numbers(table)
+        if options.header:
+            header = [table[top].get(one, "") for one in numbers]
+            if options.skip_lines is None and not self._target.column(header[0].strip()):
+                self._notes += csv_header.check(layout, self._name)
+            names = csv_header.column_names(header, self._target, self._notes)
+        else:
+            known = sum(not one.is_generated for one in self._target.columns.values())
+            if known >= numbers.stop - 1:  # a sheet does not store the empty cells at the ends of its rows
+                numbers = range(1, known + 1) if known != len(numbers) else numbers
+            names = csv_header.positional_names(len(numbers), self._target, self._name)
+        check_column_names(names)
+        return dict(zip(numbers, names, strict=True)), top + options.header
+
+    def _label(self, cell: Cell) -> str:
+        """Return a cell as text, for finding and naming the columns."""
+        value = cell.value
+        if type(value) in (int, float) and (form := _form(cell.number_format)) in (_Shown.DATE, _Shown.TIME):
+            value = self._time(value, form) or value
+        return str(value)
+
+    def _batches(self, rows: Iterable[Sequence[Cell]], names: dict[int, str]) -> Iterator[Batch]:
+        wanted = {number: self._target.wanted(name, self._options) for number, name in names.items()}
+        block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
+        for row in rows:
+            if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
+                raise ParameterError(
+                    f"cell {outside[0].reference} of {self._name} has {shown(str(outside[0].value))}, "
+                    "but is outside the table's columns",
+                    "Give its column a name in the header, or clear the cell.",
+                )
+            cells = [one for one in row if one.column in names]
+            if not any(str(one.value).strip() for one in cells):
+                continue
+            last = {one.column: self._value(one, names[one.column], wanted[one.column]) for one in cells}
+            block.append(last)
+            size += sum(len(one) for one in last.values() if type(one) is str)
+            if size >= limits.LOAD_CHUNK_BYTES or len(block) * len(names) >= limits.LOAD_CHUNK_VALUES:
+                yield _batch(block, names)
+                block, size = [], 0
+        yield _batch(block, names)
+        self._notes += csv_header.total_notes([str(last.get(one, "")) for one in names])
+
+    def _value(self, cell: Cell, name: str, wanted: Wanted | None) -> Value:
+        value = cell.value
+        if cell.is_formula and self._workbook.is_stale:
+            self._note(cell, name, "has formulas whose saved results may be outdated or placeholders")
+        if cell.is_error:
+            self._note(cell, name, "has NULL in place of errors", value)
+            return None
+        if isinstance(value, str):
+            if (name, "date") not in self._noted and (note := date_note(name, value)):
+                self._noted.add((name, "date"))
+                self._notes.append(note)
+            if wanted is None and _NUMBER_TEXT.fullmatch(value):
+                self._note(cell, name, "has text that looks like a number, which stays text", value)
+            return value
+        if isinstance(value, bool):
+            return str(value).upper() if wanted is Wanted.TEXT else int(value)
+        if isinstance(value, dt.timedelta):
+            self._note(cell, name, "has durations, which were stored in seconds")
+            return value.total_seconds()
+        if isinstance(value, dt.date | dt.time):
+            return _iso(value, _form(cell.number_format))
+        return self._number(cell, name, wanted)
+
+    def _number(self, cell: Cell, name: str, wanted: Wanted | None) -> Value:
+        """Return a number, or what its format makes of it."""
+        value: float = cell.value
+        form = _form(cell.number_format)
+        if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_INTEGER:
+            value = int(value)
+        if isinstance(value, int) and value not in INTEGERS:
+            self._note(cell, name, "has integers beyond 64 bits, which were read as text")
+            return str(value)
+        if form is _Shown.DURATION:
+            self._note(cell, name, "has durations, which were stored in seconds")
+            return round(value * 86_400.0, 3)
+        if form in (_Shown.DATE, _Shown.TIME):
+            if (text := self._time(value, form)) is not None:
+                return text
+            self._note(
+                cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
+            )
+        elif form is _Shown.PERCENT:
+            self._note(cell, name, "has percentages, which were stored as fractions", value)
+        elif form is _Shown.PADDED and isinstance(value, int) and value >= 0 and wanted not in _NUMERIC:
+            text = _padded(value, cell.number_format)
+            self._note(
+                cell, name, "has numbers in a format with leading zeros, which were stored as text", text
+            )
+            return text
+        return value
+
+    def _time(self, number: float, form: _Shown) -> str | None:
+        """Return the date or time that a number stands for, if any."""
+        epoch = self._workbook.epoch
+        if number < 0 or (number // 1 == _MISSING_LEAP_DAY and epoch == WINDOWS_EPOCH):
+            return None
+        try:
+            moment: Any = from_excel(number, epoch)
+        except (OverflowError, ValueError):
+            return None
+        if isinstance(moment, dt.time) and form is _Shown.DATE:
+            return None if epoch == WINDOWS_EPOCH else _iso(dt.datetime.combine(epoch, moment), form)
+        return _iso(moment, form)
+
+    def _note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
+        if (name, text) not in self._noted:
+            self._noted.add((name, text))
+            value = "" if example is None else f"{shown(str(example))} in "
+            self._notes.append(f"Column {shown(name)} {text}, such as {value}cell {cell.reference}.")
+
+    def _note_layout(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
+        for number, name in names.items():
+            cells = sheet.merged.get(get_column_letter(number), "")
+            if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
+                self._notes.append(
+                    f"Column {shown(name)} has merged cells, such as {shown(cells)}. Only the first has the value."
+                )
+        if sheet.hidden_rows:
+            self._notes.append(f"Hidden or filtered rows were loaded like any row: {sheet.hidden_rows:,}.")
+
+
+def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
+    used = {number for row in rows.values() for number, text in row.items() if text.strip()}
+    check_column_count(max(used) - min(used) + 1)
+    return range(min(used), max(used) + 1)
+
+
+def _layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: Target) -> Layout:
+    """Return the layout that the rows would have in a TSV file."""
+    numbers, lines = _column_numbers(rows), ["\n"] * max(rows)
+    for number, row in rows.items():
+        cells = (row.get(one, "").strip()[:_SAMPLE_CHARACTERS].translate(_BREAKS) for one in numbers)
+        lines[number - 1] = "\t".join(cells) + "\n"
+    return csv_layout.detect(lines, 0, options, "\t", target)
+
+
+def _batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> Batch:
+    return {name: Values.of([row.get(number) for row in rows]) for number, name in names.items()}
+
+
+@functools.lru_cache(maxsize=1024)
+def _form(number_format: str) -> _Shown:
+    symbols = _LITERALS.sub("", number_format.partition(";")[0]).lower()
+    if is_timedelta_format(number_format):
+        return _Shown.DURATION
+    if is_date_format(number_format):
+        return _Shown.TIME if "h" in symbols or "s" in symbols else _Shown.DATE
+    if _PADDED.fullmatch(number_format):
+        return _Shown.PADDED
+    return _Shown.PERCENT if "%" in symbols else _Shown.NUMBER
+
+
+def _padded(number: int, number_format: str) -> str:
+    """Write a number in a digit pattern, such as 00000-0000 for a postal code."""
+    pattern = number_format.replace("\\", "")
+    digits = list(str(number).zfill(pattern.count("0")))
+    text = "".join(digits.pop() if one == "0" else one for one in reversed(pattern))[::-1]
+    return "".join(digits) + text
+
+
+def _iso(moment: dt.date | dt.time, form: _Shown) -> str:
+    """Return text for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
+    if isinstance(moment, dt.datetime) and form is _Shown.DATE and moment.time() == dt.time():
+        return str(moment.date())
+    text = str(moment)
+    return text.rstrip("0") if "." in text else text

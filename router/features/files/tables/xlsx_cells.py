@@ -1,0 +1,229 @@
+"""Read the cells of an Excel workbook, one row at a time.
+
+openpyxl reads the package and the cells. Its `load_workbook` is not used: it cannot tell a formula without a saved
+result from an empty cell, skips rows beyond a sheet's declared size, and keeps something of every row in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import zipfile
+import zlib
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
+from xml.etree.ElementTree import Element, XMLPullParser
+
+from openpyxl.reader.excel import ExcelReader
+from openpyxl.styles.numbers import BUILTIN_FORMATS
+from openpyxl.utils import get_column_letter
+from openpyxl.utils.escape import unescape
+from openpyxl.worksheet._reader import WorkSheetParser
+from openpyxl.xml.constants import ARC_CONTENT_TYPES, ARC_STYLE, SHARED_STRINGS, SHEET_MAIN_NS
+
+from raylite.policies import limits
+from raylite.policies.errors import Error, LimitExceeded, ParameterError
+from raylite.router.features.files.tables.options import shown
+
+_NS: Final = f"{{{SHEET_MAIN_NS}}}"
+_BLOCK_BYTES: Final = 64 << 10
+_ELEMENT_BYTES: Final = 8 << 20
+"""The most XML that is held as a tree: a row, a string, or the list of sheets. A cell has 32,767 characters at most."""
+_SHEET_ROWS: Final = 1 << 20
+_ASIAN_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
+    (32, 33), "h:mm:ss"
+)
+"""Built-in formats whose exact form depends on the locale. openpyxl takes them for numbers."""
+_RECALCULATES: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
+_DAMAGE: Final = (
+    zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
+    AttributeError, RuntimeError,
+)  # fmt: skip
+"""What a malformed workbook raises. openpyxl has no error class of its own for it."""
+_SAVE_AGAIN: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
+
+
+class Cell(NamedTuple):
+    """A cell that is not blank. Rows and columns count from 1. A date is a number with a date's `number_format`."""
+
+    row: int
+    column: int
+    value: Any
+    number_format: str
+    is_error: bool
+    is_formula: bool
+
+    @property
+    def reference(self) -> str:
+        """The cell's address, such as B7."""
+        return f"{get_column_letter(self.column)}{self.row}"
+
+
+class Sheet:
+    """A worksheet. `hidden_rows` and `merged` are complete once its rows have been read.
+
+    Attributes:
+        merged: The lowest range of merged cells that starts in each column, by the column's letters.
+    """
+
+    def __init__(self, name: str, part: str, is_hidden: bool) -> None:
+        self.name, self.part, self.is_hidden = name, part, is_hidden
+        self.hidden_rows = 0
+        self.merged: dict[str, str] = {}
+
+
+@contextlib.contextmanager
+def open_workbook(path: Path, name: str, advance: Callable[[float], None]) -> Generator[Workbook]:
+    """Open a workbook. `advance` receives the fraction of a part that was read, and may raise."""
+    with contextlib.ExitStack() as stack:
+        with _reading(name):
+            workbook = Workbook(stack.enter_context(path.open("rb")), name, advance)
+        yield workbook
+
+
+class Workbook:
+    """An open workbook. Its distinct texts are in memory, because cells refer to them by number.
+
+    Attributes:
+        epoch: The day from which dates count.
+        is_stale: Whether the program that wrote the file asks for its formulas to be calculated again.
+    """
+
+    def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
+        self._name, self._advance = name, advance
+        reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
+        self._archive: zipfile.ZipFile = reader.archive
+        if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
+            raise ParameterError(f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AGAIN)
+        self._check_size(ARC_CONTENT_TYPES, _ELEMENT_BYTES)
+        reader.read_manifest()
+        for part in reader.valid_files:  # openpyxl reads the list of sheets and its links whole
+            if "workbook" in part.rpartition("/")[2]:
+                self._check_size(part, _ELEMENT_BYTES)
+        for part in reader.package.Override:
+            if part.ContentType.endswith(".main+xml"):
+                self._check_size(part.PartName.lstrip("/"), _ELEMENT_BYTES)
+        reader.read_workbook()
+        self.epoch = reader.wb.epoch
+        self.is_stale = bool(_RECALCULATES.search(self._archive.read(reader.parser.workbook_part_name)))
+        self.sheets = [
+            Sheet(sheet.name, link.target, sheet.state != "visible")
+            for sheet, link in reader.parser.find_sheets()
+            if link.Type.endswith("/worksheet")
+        ]
+        self._formats = self._number_formats() if ARC_STYLE in reader.valid_files else []
+        strings = reader.package.find(SHARED_STRINGS)
+        self._strings = [] if strings is None else self._shared_strings(strings.PartName.lstrip("/"))
+
+    def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
+        """Yield the cells of each row that has any."""
+        parser: Any = WorkSheetParser(None, self._strings, data_only=True)  # type: ignore[arg-type]
+        last, sheet.hidden_rows = 0, 0
+        with _reading(self._name):
+            for _, element in self._elements(sheet.part, limits.TRANSFER_BYTES, depth=3):
+                if element.tag == f"{_NS}mergeCell":
+                    cells = element.get("ref", "")
+                    sheet.merged[cells.partition(":")[0].rstrip("0123456789")] = cells
+                elif element.tag == f"{_NS}row":
+                    number, parsed = parser.parse_row(element)
+                    parser.row_dimensions.clear()
+                    if not last < number <= _SHEET_ROWS:
+                        raise ValueError(
+                            f"row {number} of sheet {sheet.name} is out of order or out of range"
+                        )
+                    last = number
+                    found = (self._cell(sheet, *pair) for pair in zip(element, parsed, strict=True))
+                    if row := sorted((one for one in found if one), key=lambda one: one.column):
+                        sheet.hidden_rows += element.get("hidden") in ("1", "true")
+                        yield row
+
+    def _cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
+        value, style, stored_type = parsed["value"], parsed["style_id"] or 0, element.get("t")
+        is_formula = element.find(f"{_NS}f") is not None
+        if isinstance(value, str) and stored_type != "s":
+            value = _decoded(value)
+        number_format = self._formats[style] if style < len(self._formats) else ""
+        cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
+        has_empty_result = stored_type == "str" and element.find(f"{_NS}v") is not None
+        if value is None and is_formula and not has_empty_result:
+            raise ParameterError(
+                f"cell {cell.reference} in sheet {shown(sheet.name)} of {self._name} has a formula without a result",
+                "Open the file in Excel or LibreOffice and save it, so that the formulas are calculated.",
+            )
+        return None if value is None or value == "" else cell
+
+    def _number_formats(self) -> list[str]:
+        """Return the number format of each cell style."""
+        codes, used = BUILTIN_FORMATS | _ASIAN_FORMATS, []
+        for parent, element in self._elements(ARC_STYLE, limits.WORKBOOK_TEXT_BYTES, depth=3):
+            if parent.tag == f"{_NS}numFmts":
+                codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
+            elif parent.tag == f"{_NS}cellXfs":
+                used.append(int(element.get("numFmtId", "0")))
+        return [codes.get(one, "") for one in used]
+
+    def _shared_strings(self, part: str) -> list[str]:
+        """Return the texts without their formatting and their phonetic guides."""
+        return [
+            _decoded(
+                "".join(one.text or "" for one in (*item.findall(f"{_NS}t"), *item.findall(f"{_NS}r/{_NS}t")))
+            )
+            for _, item in self._elements(part, limits.WORKBOOK_TEXT_BYTES, depth=2)
+            if item.tag == f"{_NS}si"
+        ]
+
+    def _elements(self, part: str, limit_bytes: int, *, depth: int) -> Iterator[tuple[Element, Element]]:
+        """Yield the elements at one depth of a part, each with its parent, and forget them. The root has depth 1."""
+        size = self._check_size(part, limit_bytes)
+        parser: Any = XMLPullParser(("start", "end"))
+        parents, held_bytes = list[Element](), 0
+        with self._archive.open(part) as file:
+            while block := file.read(_BLOCK_BYTES):
+                self._advance(file.tell() / size)
+                if not parents and b"<!DOCTYPE" in block:
+                    raise ValueError(f"{part} has a document type, which could define entities")
+                if (held_bytes := held_bytes + len(block)) > _ELEMENT_BYTES:
+                    what = f"a row or text in {self._name}"
+                    raise LimitExceeded(what, held_bytes, _ELEMENT_BYTES, "bytes", "Save the sheet as CSV.")
+                parser.feed(block)
+                for event, element in parser.read_events():
+                    if event == "start":
+                        if not parents and not element.tag.startswith(_NS):
+                            raise ValueError("it is in the Strict Open XML format, or in an unknown one")
+                        parents.append(element)
+                        continue
+                    parents.pop()
+                    if 0 < len(parents) < depth:
+                        if len(parents) == depth - 1:
+                            yield parents[-1], element
+                        parents[-1].remove(element)
+                        held_bytes = 0
+            parser.close()
+
+    def _check_size(self, part: str, limit_bytes: int) -> int:
+        """Return the uncompressed size of a part. `zipfile` reads no more than the archive declares."""
+        info = self._archive.getinfo(part)
+        limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size))
+        if info.file_size > limit_bytes:
+            what = f"the uncompressed size of {shown(part)} in {self._name}"
+            raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
+        return info.file_size
+
+
+def _decoded(text: str) -> str:
+    """Replace escapes such as `_x000D_`. Two of them can be the halves of one character."""
+    if "_x" not in text:
+        return text
+    return unescape(text).encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
+
+
+@contextlib.contextmanager
+def _reading(name: str) -> Generator[None]:
+    try:
+        yield
+    except Error:
+        raise
+    except _DAMAGE as error:
+        reason = " ".join(str(error).split())[:200]
+        raise ParameterError(f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN) from error

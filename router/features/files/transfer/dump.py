@@ -1,0 +1,261 @@
+"""Write a database as SQL that raylite and SQLite import, in the form of D1's export.
+
+The order is: PRAGMAs, tables, unique indexes, rows, `sqlite_sequence`, virtual tables, then views, triggers and the
+other indexes. Tables and unique indexes precede all rows, because SQLite cannot insert a child row without them.
+
+Whatever a database holds must import again. So a dump switches off a kind of constraint that its rows violate. A
+virtual table is written as the sqlite3 shell writes it: its shadow tables, and a row for `sqlite_schema`.
+A vector index is written last, as a row that asks the primary to build it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import apsw
+import msgspec
+
+from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.vectors.files import take_indexes
+from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.errors import translate
+from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
+from raylite.policies.features.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
+from raylite.policies.query import Value
+from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
+from raylite.router.features.files.transfer.literals import literal, text_literal
+
+__all__ = ["Selection", "dump", "literal", "quoted"]
+
+_TABLES: Final = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
+_TABLE_KINDS: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
+_OTHER_OBJECTS: Final = (
+    "SELECT tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
+    "AND type IN ('index', 'trigger', 'view') ORDER BY type COLLATE NOCASE DESC, rowid"
+)
+_SEQUENCE: Final = "sqlite_sequence"
+_STATISTICS: Final = "sqlite_stat1"
+"""The other statistics tables exist only in some builds of SQLite, and are left out."""
+_UNIQUE: Final = "CREATE UNIQUE INDEX"
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_PROGRESS_STEPS: Final = 100_000
+
+
+class Selection(msgspec.Struct, frozen=True):
+    """The parts of a database to dump.
+
+    Attributes:
+        tables: Only these tables, with their indexes and triggers. If it is empty, all tables and views.
+        schema: Whether to write the CREATE statements.
+        data: Whether to write the rows.
+    """
+
+    tables: tuple[str, ...] = ()
+    schema: bool = True
+    data: bool = True
+
+    def has(self, table: str) -> bool:
+        """Return whether the table is selected. Names are case-insensitive."""
+        return not self.tables or table.lower() in [one.lower() for one in self.tables]
+
+
+class _Table(NamedTuple):
+    """A table. `kind` is `table`, `virtual` or `shadow`."""
+
+    name: str
+    sql: str
+    kind: str
+    has_rowid: bool
+
+    @property
+    def owner(self) -> str:
+        """The virtual table of a shadow table, or else the table itself."""
+        return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
+
+
+def dump(
+    database: Path, selection: Selection, should_stop: Callable[[], bool] = lambda: False
+) -> Iterator[str]:
+    """Yield the statements, each with its semicolon. Blocks, and holds one row in memory.
+
+    Args:
+        database: A private copy of the database. Its vector indexes are removed.
+        selection: What to include.
+        should_stop: Polled during long scans.
+
+    Raises:
+        ParameterError: A selected table does not exist.
+        NotAllowed: The selection has the rows of a virtual table without its schema.
+        Interrupted: `should_stop` returned True.
+    """
+    # A read-only connection would not evaluate CHECK constraints.
+    opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = viewed(opened)
+    try:
+        add_file_functions(opened)
+        connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
+        indexes = take_indexes(connection) or []
+        yield from _statements(connection, selection)
+        yield from _vector_indexes(indexes, selection)
+    except apsw.InterruptError as error:
+        raise Interrupted("the export") from error
+    except apsw.Error as error:
+        raise translate(error, str(database)) from error
+    finally:
+        connection.close(True)
+
+
+def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
+    tables = _selected_tables(connection, selection)
+    stored = [one for one in tables if one.kind != "virtual"]
+    virtual = [one for one in tables if one.kind == "virtual"]
+    others = [
+        _ended(str(sql))
+        for table, sql in connection.execute(_OTHER_OBJECTS)
+        if selection.schema and selection.has(str(table))
+    ]
+    yield "PRAGMA defer_foreign_keys=TRUE;"
+    if selection.data and _has_orphans(connection, stored, is_whole=selection.schema):
+        yield "PRAGMA foreign_keys=OFF;"
+    violates_checks = selection.data and any(_violates_check(connection, one) for one in stored)
+    if violates_checks:
+        yield "PRAGMA ignore_check_constraints=ON;"
+    if selection.schema:
+        yield from map(_create_table, stored if selection.data else tables)
+    yield from (one for one in others if one.startswith(_UNIQUE))
+    if selection.data:
+        for table in stored:
+            # A full-text index can refer to the rowids of an ordinary table.
+            yield from _rows(connection, table, keeps_rowids=bool(virtual))
+        yield from _sequence(connection, stored)
+        yield from _virtual_tables(virtual)
+    if violates_checks:
+        yield "PRAGMA ignore_check_constraints=OFF;"
+    yield from (one for one in others if not one.startswith(_UNIQUE))
+
+
+def _selected_tables(connection: Connection, selection: Selection) -> list[_Table]:
+    kinds = {
+        name: (str(kind), not without_rowid) for name, kind, without_rowid in connection.execute(_TABLE_KINDS)
+    }
+    tables = [_Table(str(name), str(sql), *kinds[name]) for name, sql in connection.execute(_TABLES)]
+    known = {one.name.lower() for one in tables}
+    if missing := sorted(one for one in selection.tables if one.lower() not in known):
+        raise ParameterError(f"there is no table {missing[0]!r} to export")
+    selected = []
+    for table in tables:
+        if table.name.startswith("sqlite_") and not (table.name == _STATISTICS and selection.schema):
+            continue
+        if table.kind == "shadow" and selection.has(table.owner):
+            if selection.data:  # otherwise CREATE VIRTUAL TABLE creates it
+                selected.append(table)
+        elif selection.has(table.name):
+            selected.append(table)
+            if table.kind == "virtual" and selection.data and not selection.schema:
+                raise NotAllowed(
+                    f"exporting the rows of the virtual table {table.name!r} without its schema",
+                    "Include the schema, or select only ordinary tables.",
+                )
+    return selected
+
+
+def _has_orphans(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
+    """Return whether the rows would fail a foreign key check. If `is_whole`, no other table exists in the target."""
+    names = {one.name.lower() for one in tables}
+    for table in tables:
+        keys = connection.execute('SELECT "table" FROM pragma_foreign_key_list(?)', (table.name,))
+        parents = {str(parent).lower() for (parent,) in keys}
+        if not parents or not list(connection.execute(f"SELECT 1 FROM {quoted(table.name)} LIMIT 1")):
+            continue
+        if is_whole and not parents <= names:
+            return True
+        try:
+            if list(connection.execute("SELECT 1 FROM pragma_foreign_key_check(?) LIMIT 1", (table.name,))):
+                return True
+        except apsw.SQLError:  # the parent key has no unique index
+            return True
+    return False
+
+
+def _violates_check(connection: Connection, table: _Table) -> bool:
+    if "CHECK" not in table.sql.upper():
+        return False
+    problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
+    return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
+
+
+def _create_table(table: _Table) -> str:
+    if table.name == _STATISTICS:
+        return "ANALYZE sqlite_schema;"
+    # As in the sqlite3 shell, a table with a quoted name is created only if it does not exist.
+    if table.sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
+        return _ended(f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}")
+    return _ended(table.sql)
+
+
+def _ended(sql: str) -> str:
+    """Add a semicolon outside any trailing comment. A carriage return in a comment would end that comment on import."""
+    for comment in tokens_of(sql, TokenKind.COMMENT) if "\r" in sql else ():
+        if comment.text.startswith("--") and "\r" in (text := comment.text.rstrip("\r")):
+            sql = sql[: comment.start] + text.replace("\r", " ") + sql[comment.start + len(text) :]
+    return next((text for text in (f"{sql};", f"{sql}\n;", f"{sql}*/;") if apsw.complete(text)), f"{sql};")
+
+
+def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
+    if not tables:
+        return
+    yield "PRAGMA writable_schema=ON;"
+    for table in tables:
+        name, sql = apsw.format_sql_value(table.name), apsw.format_sql_value(table.sql)
+        yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table',{name},{name},0,{sql});"
+    yield "PRAGMA writable_schema=RESET;"
+
+
+def _vector_indexes(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
+    """Write the requests that build the indexes again. A model is derived from the rows, so it counts as data."""
+    selected = [one for one in indexes if selection.schema and selection.has(one.table)]
+    if selected:
+        yield f"{CREATE_REQUESTS};"
+    for index in selected:
+        values = msgspec.structs.astuple(index if selection.data else index.untrained())
+        yield f"INSERT OR REPLACE INTO {REQUESTS} VALUES({','.join(map(literal, values))});"
+
+
+def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
+    """Set the AUTOINCREMENT counters of these tables, and leave those of other tables alone."""
+    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE,))):
+        return
+    selected = {one.name for one in tables}
+    counters = [row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE}") if row[0] in selected]
+    if counters:
+        yield f"DELETE FROM {_SEQUENCE} WHERE name IN ({', '.join(literal(name) for name, _ in counters)});"
+    for name, counter in counters:
+        yield f'INSERT INTO "{_SEQUENCE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
+
+
+def _rows(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
+    columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
+    names = [str(name) for name, is_generated, _ in columns if not is_generated]
+    if keeps_rowids and table.has_rowid and table.name != _STATISTICS:
+        index = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
+        has_alias = any(is_key for *_, is_key in columns) and not list(
+            connection.execute(index, (table.name,))
+        )
+        taken = {str(name).lower() for name, *_ in columns}
+        names[:0] = [] if has_alias else [one for one in _ROWID_NAMES if one not in taken][:1]
+    insert = f"INSERT INTO {quoted(table.name)} ({','.join(map(quoted, names))}) VALUES("
+    # Text is read as bytes, because it need not be valid UTF-8. A blob is read as hexadecimal text.
+    values = ",".join(
+        f"CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN lower(hex({name})) ELSE {name} END"
+        for name in map(quoted, names)
+    )
+    for row in connection.execute(f"SELECT {values} FROM {quoted(table.name)} NOT INDEXED"):
+        yield f"{insert}{','.join(map(_swapped_literal, row))});"
+
+
+def _swapped_literal(value: Value) -> str:
+    if isinstance(value, bytes):
+        return text_literal(value)
+    return f"X'{value}'" if isinstance(value, str) else literal(value)

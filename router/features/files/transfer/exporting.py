@@ -1,0 +1,194 @@
+"""Writes a database into a file, as SQL or as a SQLite database: one state of it, whole or not at all.
+
+A copy's actor copies a snapshot on its own disk, and this side reads that copy in parts into a file beside the one
+that is asked for. SQL is made from it here. So nobody's snapshot waits for a slow reader, and memory is bounded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import os
+import tempfile
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from raylite.actors.features.feed.store import remove_feed
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START
+from raylite.actors.storage.files import write_all
+from raylite.actors.storage.spool import digest_of, translated
+from raylite.policies import limits
+from raylite.policies.errors import Error, ParameterError, Unavailable, Unreachable
+from raylite.policies.features.transfer import Kind, Opened, OpenExport, Part, ReadExport
+from raylite.router.features.files.transfer import pipes
+from raylite.router.features.files.transfer.dump import Selection, dump
+from raylite.router.features.files.transfer.formats import is_gzip_name
+from raylite.router.features.files.transfer.moving import (
+    Exported,
+    Step,
+    Watch,
+    Way,
+    beside,
+    closing,
+    in_parallel,
+    on_thread,
+    publish,
+    restarting,
+)
+from raylite.router.features.files.transfer.sqlite_files import make_portable
+from raylite.router.query.router import Router
+
+_TELL_BYTES: Final = 1 << 20
+_BUFFER_BYTES: Final = 1 << 20
+_GZIP_LEVEL: Final = 6
+
+
+class Exporter:
+    """One export. bookmark: what it must show at least; stop: its deadline, and its end before."""
+
+    def __init__(self, router: Router, database_id: str, bookmark: str, stop: Stop, watch: Watch) -> None:
+        self._router, self._database_id, self._bookmark = router, database_id, bookmark
+        self._stop, self._watch = stop, watch
+
+    async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
+        """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
+        compress = is_gzip_name(path)
+        if pipes.is_stream(path) or pipes.descriptor_of(path) is not None:
+            with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+                copy = Path(folder) / "output"
+                exported = await self._to_file(copy, kind, selection, compress=compress)
+                await on_thread(partial(pipes.send, copy, path, self._stop), self._stop)
+        else:
+            exported = await self._to_file(regular_target(path), kind, selection, compress=compress)
+        return msgspec.structs.replace(exported, path=str(path))
+
+    async def _to_file(self, path: Path, kind: Kind, selection: Selection, *, compress: bool) -> Exported:
+        """The file at `path`, which replaces what was there; after an error that stands as it was."""
+        with beside(path) as image, beside(path) as text, beside(path) as packed:
+            actor, bookmark = await restarting(
+                self._router, self._database_id, self._stop, partial(self._fetch, image)
+            )
+            if kind is Kind.SQL:
+                await on_thread(partial(self._write, image, text, selection), self._stop)
+            else:
+                await on_thread(partial(_remove_feed, image), self._stop)
+                await on_thread(partial(make_portable, image, self._stop), self._stop)
+            ready = text if kind is Kind.SQL else image
+            if compress:
+                await on_thread(partial(self._compress, ready, packed), self._stop)
+                ready = packed
+            size = await on_thread(partial(publish, ready, path), self._stop)
+            return Exported(str(path), size, bookmark, actor)
+
+    async def _fetch(self, image: Path) -> tuple[str, str]:
+        """Copies the database here, from the nearest copy that can; its actor and the bookmark."""
+        last: Error = Unreachable(
+            f"database {self._router.name!r}", "no primary or replica is available for the export"
+        )
+        for actor in await self._router.copies():
+            try:
+                return actor, await self._fetch_from(Way(self._router, actor, self._stop), image)
+            except Unavailable as error:
+                last = error
+        raise last
+
+    async def _fetch_from(self, way: Way, image: Path) -> str:
+        request = OpenExport(self._database_id, self._bookmark, self._stop.left)
+        opened = await way.ask(request, Opened)
+        async with closing(way, opened.transfer):
+            digest = await self._wait(way, opened)
+            await self._read_all(way, opened, image)
+        await on_thread(partial(self._compare, way.actor, image, digest), self._stop)
+        return opened.bookmark
+
+    async def _wait(self, way: Way, opened: Opened) -> str:
+        """Waits until the copy is made there; its digest."""
+        while True:
+            part = await way.ask(ReadExport(opened.transfer, opened.size), Part)
+            self._watch(Step("copying on the server", part.copied, opened.size))
+            if part.digest:
+                return part.digest
+
+    async def _read_all(self, way: Way, opened: Opened, image: Path) -> None:
+        done = 0
+
+        async def read(offset: int) -> None:
+            nonlocal done
+            part = await way.ask(ReadExport(opened.transfer, offset), Part)
+            if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
+                reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
+                raise Unreachable(way.actor, reason)
+            await on_thread(partial(_put, image, part.data, offset))
+            done += len(part.data)
+            self._watch(Step("fetching", done, opened.size))
+
+        await on_thread(partial(_make, image))
+        await in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
+
+    def _compare(self, actor: str, image: Path, digest: str) -> None:
+        with translated(image):
+            found = digest_of(image, self._stop.check)
+        if found != digest:
+            raise Unreachable(actor, "the exported data failed its checksum after the download")
+
+    def _write(self, image: Path, text: Path, selection: Selection) -> None:
+        done = told = 0
+        with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
+            statements = dump(image, selection, lambda: self._stop.due)
+            for statement in chain([EXPORT_START], statements, [EXPORT_END]):
+                done += file.write(statement.encode() + b"\n")
+                if done - told >= _TELL_BYTES:
+                    told = done
+                    self._stop.check()
+                    self._watch(Step("writing SQL", done, 0))
+
+    def _compress(self, source: Path, target: Path) -> None:
+        with (
+            translated(target),
+            source.open("rb") as plain,
+            target.open("xb") as file,
+            gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0) as packed,
+        ):
+            size = source.stat().st_size
+            while block := plain.read(_BUFFER_BYTES):
+                self._stop.check()
+                packed.write(block)
+                self._watch(Step("compressing", plain.tell(), size))
+
+
+def regular_target(path: Path) -> Path:
+    """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
+    target = Path(os.path.realpath(path))
+    if not os.path.isdir(target.parent):
+        raise ParameterError(f"cannot export to {path}: there is no directory {target.parent}")
+    if os.path.lexists(target) and not os.path.isfile(target):
+        raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
+    return target
+
+
+def _remove_feed(image: Path) -> None:
+    """Leave the change feed out of an export, as a SQL dump does. It holds rows that were deleted."""
+    try:
+        with contextlib.closing(apsw.Connection(str(image))) as connection:
+            connection.pragma("journal_mode", "OFF")
+            remove_feed(viewed(connection))
+    except apsw.Error as error:
+        raise translate(error, str(image)) from error
+
+
+def _make(path: Path) -> None:
+    with translated(path):
+        path.write_bytes(b"")
+
+
+def _put(path: Path, data: bytes, offset: int) -> None:
+    with translated(path), path.open("r+b", buffering=0) as file:
+        write_all(file.fileno(), data, offset, str(path))

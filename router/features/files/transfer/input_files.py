@@ -1,0 +1,164 @@
+"""Read the files that users import or execute: regular files or streams, gzip, and any Unicode encoding.
+
+This module turns an input into UTF-8. `actors.sqlite.sql_text` then splits it into statements.
+"""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import io
+import json
+import os
+import zlib
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raylite.actors.sqlite.sql_text import file_statements
+from raylite.actors.storage.spool import translated
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.policies.features.transfer import Kind
+from raylite.router.features.files.transfer import pipes
+from raylite.router.features.files.transfer.formats import import_kind
+
+_GZIP: Final = b"\x1f\x8b"
+_BLOCK_BYTES: Final = 1 << 20
+
+
+class Prepared(NamedTuple):
+    """A regular, uncompressed file that the primary can read. `size` is in bytes."""
+
+    path: Path
+    kind: Kind
+    size: int
+
+
+def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> Prepared:
+    """Decompress a regular file and convert its SQL to UTF-8. A file that needs neither is not copied. Blocks.
+
+    Args:
+        path: The input.
+        name: What error messages call the input.
+        folder: A temporary folder for the converted copy.
+        check: Called between blocks. It may raise to stop the conversion.
+
+    Raises:
+        ParameterError: The file cannot be read, or is neither SQL nor a SQLite database.
+        LimitExceeded: The content is too large to import.
+    """
+    with _reading(name), path.open("rb") as file:
+        content = _Content(file, name)
+        if content.is_verbatim:
+            size = os.fstat(file.fileno()).st_size
+            _check_size(name, size)
+            return Prepared(path, content.kind, size)
+        copy, size = folder / "converted", 0
+        with translated(copy), copy.open("xb") as target:
+            for block in content.blocks():
+                check()
+                size += target.write(block)
+                _check_size(name, size)
+        return Prepared(copy, content.kind, size)
+
+
+def read_utf8(path: Path, limit_bytes: int) -> bytes:
+    """Return the SQL of a file or stream as UTF-8, without a byte order mark. Blocks.
+
+    Raises:
+        ParameterError: The input cannot be read, is not SQL, or is longer than `limit_bytes`.
+    """
+    name = pipes.display_name(path)
+    too_large = ParameterError(
+        f"{name} is larger than the limit of {limit_bytes:,} bytes", "Use `raylite import` for larger files."
+    )
+    data = bytearray()
+    with (
+        _reading(name),
+        open(0, "rb", closefd=False) if pipes.descriptor_of(path) == 0 else path.open("rb") as file,
+    ):
+        while block := file.read(_BLOCK_BYTES):
+            data += block
+            if len(data) > limit_bytes:
+                raise too_large
+    if not data and pipes.is_stream(path):
+        raise ParameterError(f"no data was read from {name}", "Check the command that writes to the pipe.")
+    content = _Content(io.BytesIO(data), name)
+    if content.kind is Kind.SQLITE:
+        raise ParameterError(f"{name} is a SQLite database, not SQL", "Use `raylite import` to import it.")
+    data = bytearray()
+    for block in content.blocks():
+        data += block
+        if len(data) > limit_bytes:
+            raise too_large
+    return bytes(data).removeprefix(codecs.BOM_UTF8)
+
+
+def read_sql(path: Path) -> str:
+    """Return the text of a SQL file or stream, for callers that send the statements themselves. Blocks.
+
+    Raises:
+        Invalid: The input cannot be read, is not SQL text, or is longer than a script may be.
+    """
+    file = io.BytesIO(read_utf8(path, limits.SCRIPT_BYTES))
+    return "".join(one.sql for one in file_statements(file, pipes.display_name(path)))
+
+
+class _Content:
+    """The decompressed content of a seekable file.
+
+    Attributes:
+        kind: The format of the content.
+        is_verbatim: Whether `blocks` would yield the file's own bytes.
+    """
+
+    def __init__(self, file: io.BufferedIOBase, name: str) -> None:
+        self._name = name
+        with _reading(name):
+            is_gzip = file.read(len(_GZIP)) == _GZIP
+            file.seek(0)
+            self._file = gzip.GzipFile(fileobj=file, mode="rb") if is_gzip else file
+            self._head = self._file.read(_BLOCK_BYTES)
+        # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
+        self._encoding = json.detect_encoding(self._head)
+        self.kind = import_kind(name, self._head, self._encoding)
+        self.is_verbatim = not is_gzip and self._encoding.startswith("utf-8")
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the content, with text converted to UTF-8."""
+        is_utf8 = self._encoding.startswith("utf-8")
+        decoder, block, line = codecs.getincrementaldecoder(self._encoding)(), self._head, 1
+        while True:
+            try:
+                converted = block if is_utf8 else decoder.decode(block, final=not block).encode()
+            except UnicodeDecodeError as error:
+                line += error.object[: error.start].decode(error.encoding, "ignore").count("\n")
+                raise ParameterError(
+                    f"line {line} of {self._name} is not valid {self._encoding.upper()}: {error.reason}",
+                    "Check that the file is complete, and save it as UTF-8.",
+                ) from None
+            if not block:
+                return
+            yield converted
+            line += converted.count(b"\n")
+            with _reading(self._name):
+                block = self._file.read(_BLOCK_BYTES)
+
+
+@contextmanager
+def _reading(name: str) -> Generator[None]:
+    try:
+        yield
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise ParameterError(
+            f"{name} is a damaged or truncated gzip file: {error}", "Use a complete copy of the file."
+        ) from error
+    except OSError as error:
+        raise ParameterError(f"{name} cannot be read: {error.strerror}") from error
+
+
+def _check_size(name: str, size: int) -> None:
+    if size > limits.TRANSFER_BYTES:
+        raise LimitExceeded(f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT)

@@ -1,0 +1,232 @@
+"""What exports and imports share: progress, files that appear whole, parts on their way, work on threads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform import machine, threads
+from raylite.actors.platform.machine import token_hex
+from raylite.actors.storage.spool import translated
+from raylite.actors.stream.codec import from_failure
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, ParameterError, Unreachable
+from raylite.policies.features.transfer import CloseTransfer, TransferReply, TransferRequest
+from raylite.policies.query import Failure, Mode, Query, Statement
+from raylite.router.query.router import Router
+
+T = TypeVar("T")
+
+_CLOSE_SECONDS: Final = 2.0
+_RESTARTS: Final = 8
+"""Times that a transfer starts again. Each move or failover of its primary uses one."""
+_RETRY: Final = Backoff(0.02, 1.0)
+
+
+class Step(msgspec.Struct, frozen=True):
+    """A progress report from an export or import.
+
+    Attributes:
+        name: The current phase. An export reports "copying on the server", "fetching", and then "writing SQL",
+            "writing rows" or "compressing", depending on the format. An import reports "reading" (only from a pipe),
+            "sending" and "applying". A load also reports "converting". A short phase may not be reported.
+        done: The number of bytes processed so far in this phase.
+        total: The total number of bytes in this phase, or 0 if the total is unknown.
+    """
+
+    name: str
+    done: int
+    total: int
+
+
+Watch = Callable[[Step], None]
+"""Told of each step now and then, from any thread; it must not block."""
+
+
+class Exported(msgspec.Struct, frozen=True):
+    """The result of a successful export.
+
+    Attributes:
+        path: The path that the export was written to.
+        size: The size of the output in bytes.
+        bookmark: The bookmark of the exported state. The output includes every write up to this bookmark, and no
+            later write.
+        served_by: The name of the primary or replica that supplied the data.
+    """
+
+    path: str
+    size: int
+    bookmark: str
+    served_by: str
+
+
+class ImportedFile(msgspec.Struct, frozen=True):
+    """The result of a successful import. The whole file was committed in one transaction.
+
+    Attributes:
+        path: The path of the imported file.
+        size: The size of the imported file in bytes.
+        statements: The number of SQL statements that ran, or 0 for a SQLite file.
+        bookmark: The database's bookmark after the import. A session that starts from it sees the imported data.
+        served_by: The name of the primary that applied the import.
+        changes: The number of rows inserted, updated or deleted, including by triggers, or 0 for a SQLite file.
+        rows_read: An estimate of the number of rows read, or 0 for a SQLite file.
+        last_row_id: The rowid of the last inserted row.
+        size_after: The size of the database in bytes after the import.
+        region: The region of the primary that applied the import.
+    """
+
+    path: str
+    size: int
+    statements: int
+    bookmark: str
+    served_by: str
+    changes: int
+    rows_read: int
+    last_row_id: int
+    size_after: int
+    region: str
+
+
+class Way:
+    """Requests about one transfer to one actor, until a deadline."""
+
+    def __init__(self, router: Router, actor: str, stop: Stop) -> None:
+        self.router, self.actor, self.stop = router, actor, stop
+
+    async def ask(self, request: TransferRequest, kind: type[T]) -> T:
+        """The answer, which is of this kind; raises `Unreachable` for none: nothing is applied by what is asked so."""
+        try:
+            reply = await self.send(request)
+        except NoReply as error:
+            raise Unreachable(f"the file transfer with {self.actor} failed", error.reason) from error
+        if not isinstance(reply, kind):
+            reason = f"unexpected response {type(reply).__name__} to the request {type(request).__name__}"
+            raise Unreachable(self.actor, reason)
+        return reply
+
+    async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
+        """The answer, whatever it is, within `seconds` if they are given; raises also `NoReply`."""
+        self.stop.check()
+        given = min(limits.TRANSFER_CALL_SECONDS, self.stop.left) if seconds is None else seconds
+        return await self.router.request(self.actor, request, given)
+
+
+async def restarting(router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]) -> T:
+    """Run a transfer. If it is rejected or cut off before it has applied anything, start it again.
+
+    A query waits for the primary in between. A transfer therefore outlasts the same moves, failovers and
+    hibernations as a query, and fails with the same errors.
+    """
+    for failures in range(_RESTARTS):
+        with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
+            return await transfer()
+        await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
+        stop.check()
+        seconds = min(stop.left, router.config.query_seconds)
+        reply = await router.ask(
+            Query(database_id, Mode.RUN, (Statement("SELECT 1", ()),), "", seconds, True)
+        )
+        if isinstance(reply.answer, Failure):
+            raise from_failure(reply.answer)
+    return await transfer()
+
+
+@contextlib.asynccontextmanager
+async def closing(way: Way, transfer: str) -> AsyncGenerator[None]:
+    """Tells the actor that the transfer is over, however that came."""
+    try:
+        yield
+    finally:
+        request = way.router.request(way.actor, CloseTransfer(transfer), _CLOSE_SECONDS)
+        with contextlib.suppress(Error):  # it gives the transfer up by itself
+            await asyncio.shield(request)
+
+
+async def in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+    """Runs the jobs, a few at a time, begun in order; the first that fails ends all."""
+    running: set[asyncio.Task[None]] = set()
+    loop = asyncio.get_running_loop()
+    try:
+        for job in jobs:
+            running.add(loop.create_task(job))
+            if len(running) >= limits.TRANSFER_PARTS:
+                running = await _some(running)
+        while running:
+            running = await _some(running)
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+async def _some(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+    done, waiting = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+    try:
+        for task in done:
+            task.result()
+    except BaseException:  # a cancellation, too; it goes on
+        for task in waiting:
+            task.cancel()
+        await asyncio.gather(*done, *waiting, return_exceptions=True)
+        raise
+    return waiting
+
+
+async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
+    """The work's result. If the caller is cancelled, the work is stopped and waited for: nothing is left behind.
+
+    stop: of all work on the transfer; None for a short part of it, beside others that may go on.
+    """
+    task = asyncio.ensure_future(threads.run(work))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        if stop is not None:
+            stop.ask()
+        await asyncio.gather(task, return_exceptions=True)
+        raise
+
+
+@contextlib.contextmanager
+def beside(path: Path) -> Generator[Path]:
+    """The name of a file in the same folder, which is removed at the end.
+
+    Raises `ParameterError` if SQLite has left something beside `path` that it would put into whatever comes there.
+    """
+    for end in ("-wal", "-journal"):
+        left = path.with_name(f"{path.name}{end}")
+        if left.exists() and left.stat().st_size:
+            raise ParameterError(
+                f"cannot export to {path}: the SQLite database at that path is in use or was not closed cleanly, "
+                f"because {left.name} exists",
+                "Close that database, or export to another path.",
+            )
+    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
+    try:
+        yield temporary
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def publish(temporary: Path, path: Path) -> int:
+    """Gives the file, which is synced first, its name, in one step; returns its size. Blocks."""
+    with translated(path):
+        with temporary.open("rb") as file:
+            machine.here.sync(file.fileno())
+            size = os.fstat(file.fileno()).st_size
+        os.replace(temporary, path)
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            machine.here.sync(folder)
+        finally:
+            os.close(folder)
+    return size

@@ -1,0 +1,125 @@
+"""Copies between temporary files and streams: pipes, terminals and inherited descriptors.
+
+A transfer needs the size and the digest of a file, and a stream has neither. The copying functions block, and poll so
+that a silent peer cannot keep them past the transfer's deadline or cancellation.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import stat
+from pathlib import Path
+from typing import Final
+
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform import machine
+from raylite.actors.storage.spool import translated
+from raylite.policies import limits
+from raylite.policies.errors import LimitExceeded, ParameterError
+from raylite.router.features.files.transfer.moving import Step, Watch
+
+STDIN: Final = Path("/dev/stdin")
+STDOUT: Final = Path("/dev/stdout")
+SPLIT_IMPORT: Final = "Split the data into smaller SQL files, and import them one at a time."
+
+_POLL_SECONDS: Final = 0.05
+_READ_BYTES: Final = 1 << 20
+_MAX_LINKS: Final = 40
+
+
+def descriptor_of(path: Path) -> int | None:
+    """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
+    for _ in range(_MAX_LINKS):
+        # The entries of /dev/fd are links on Linux, but not on macOS.
+        is_in_table = os.path.realpath(path.parent) == os.path.realpath("/dev/fd")
+        if is_in_table and path.name.isdecimal() and os.path.lexists(path):
+            return int(path.name)
+        if not os.path.islink(path):
+            break
+        path = path.parent / path.readlink()
+    return None
+
+
+def display_name(path: Path) -> str:
+    """Return what error messages call an input."""
+    return "standard input" if path == STDIN else str(path)
+
+
+def is_stream(path: Path) -> bool:
+    """Return whether the path leads to a pipe, a socket or a character device."""
+    try:
+        return stat.S_IFMT(path.stat().st_mode) in (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)
+    except OSError:
+        return False  # The caller reports the error when it opens the path.
+
+
+def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
+    """Copy a stream into a new file. Refuse an empty stream, which usually means that its producer failed."""
+    size = 0
+    try:
+        descriptor = _open(stream, os.O_RDONLY, stop)
+    except OSError as error:
+        raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
+    try:
+        with translated(target), target.open("xb") as file:
+            while True:
+                _wait(descriptor, stop, writing=False)
+                block = os.read(descriptor, _READ_BYTES)
+                if not block:
+                    break
+                size += len(block)
+                if size > limits.TRANSFER_BYTES:
+                    raise LimitExceeded(
+                        f"the import input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
+                    )
+                file.write(block)
+                watch(Step("reading", size, 0))
+    finally:
+        os.close(descriptor)
+    if not size:
+        raise ParameterError(
+            f"there is nothing to import, because no data was read from {stream}",
+            "Check the command that writes to the pipe.",
+        )
+
+
+def send(source: Path, stream: Path, stop: Stop) -> None:
+    """Copy a file into a stream."""
+    size = 0
+    try:
+        descriptor = _open(stream, os.O_WRONLY, stop)
+        try:
+            with source.open("rb") as file:
+                # An inherited descriptor is blocking, and poll guarantees room for PIPE_BUF bytes only.
+                while block := os.pread(file.fileno(), select.PIPE_BUF, size):
+                    _wait(descriptor, stop, writing=True)
+                    size += os.write(descriptor, block)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise ParameterError(
+            f"the export is incomplete after {size} bytes, because {stream} cannot be written: {error.strerror}"
+        ) from error
+
+
+def _open(stream: Path, flags: int, stop: Stop) -> int:
+    inherited = descriptor_of(stream)
+    if inherited is not None:
+        # Opening the path again would lose the offset of a redirected file, and fails for a socket.
+        return os.dup(inherited)
+    while True:
+        stop.check()
+        try:
+            return os.open(stream, flags | os.O_NONBLOCK | os.O_NOCTTY)
+        except OSError as error:
+            if error.errno != errno.ENXIO or not stream.is_fifo():
+                raise
+        machine.here.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
+
+
+def _wait(descriptor: int, stop: Stop, *, writing: bool) -> None:
+    stop.check()
+    while not machine.here.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
+        stop.check()

@@ -1,0 +1,95 @@
+"""Copy a user's SQLite database into a file whose pages the primary can adopt, and finish an exported file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.features.vectors.files import reduce_indexes
+from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.snapshot import Snapshot
+from raylite.actors.storage.spool import translated
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
+from raylite.router.features.files.transfer.moving import beside
+
+_PROGRESS_STEPS: Final = 100_000
+_PAGE_SIZE: Final = slice(16, 18)
+_RESERVED_BYTES: Final = slice(20, 21)
+
+
+def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
+    """Copy one state of a database, including its WAL. Other programs may use the database meanwhile. Blocks.
+
+    Raises:
+        ParameterError: The database is corrupt, or has an unfinished transaction.
+    """
+    with translated(path), path.open("rb") as file:
+        header = file.read(_RESERVED_BYTES.stop)
+    try:
+        if int.from_bytes(header[_PAGE_SIZE]) == PAGE_SIZE and header[_RESERVED_BYTES] == b"\0":
+            Snapshot(path).copy(target, lambda _: stop.check())
+        else:
+            _rebuild(path, target, stop)
+    except Corrupt as error:
+        raise ParameterError(f"the SQLite file {name} is corrupt: {error.reason}", IMPORT_INTACT) from error
+    except StatementError as error:
+        if error.code != apsw.SQLITE_READONLY_ROLLBACK:
+            raise
+        raise ParameterError(
+            f"the SQLite file {name} has an unfinished transaction in {path.name}-journal",
+            "Let SQLite roll it back with `sqlite3 FILE 'PRAGMA quick_check'`, then import the file again. "
+            "Do not delete the journal.",
+        ) from error
+
+
+def make_portable(path: Path, stop: Stop) -> None:
+    """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
+    opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = viewed(opened)
+    try:
+        connection.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
+        add_file_functions(opened)
+        if reduce_indexes(connection):
+            # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
+            with beside(path) as compact:
+                connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
+                connection.close()
+                with translated(path):
+                    compact.replace(path)
+    except apsw.InterruptError as error:
+        raise Interrupted("the export") from error
+    except apsw.Error as error:
+        raise translate(error, str(path)) from error
+    finally:
+        connection.close(True)
+
+
+def _rebuild(path: Path, target: Path, stop: Stop) -> None:
+    """Rewrite the database with raylite's page size and no reserved bytes."""
+    try:
+        source = apsw.Connection(
+            str(path.absolute()), flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
+        )
+    except apsw.Error as error:
+        raise translate(error, str(path)) from error
+    try:
+        source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+        source.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
+        view = viewed(source)
+        add_file_functions(source)
+        view.execute(f"PRAGMA page_size={PAGE_SIZE}")
+        view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
+    except apsw.InterruptError as error:
+        raise Interrupted("the import") from error
+    except apsw.Error as error:
+        raise translate(error, str(path)) from error
+    finally:
+        source.close(True)

@@ -1,0 +1,1 @@
+"""Live queries: iterators that return a statement's result whenever it changes."""

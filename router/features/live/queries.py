@@ -1,0 +1,245 @@
+"""Live queries: iterators that return a statement's result whenever it changes, with or without asyncio.
+
+The client polls only while the program asks for the next result. A slow program therefore gets the latest result, and
+an abandoned iterator leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import re
+from collections.abc import Callable
+from typing import Final, NoReturn, Self
+
+from msgspec.structs import replace
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, Unreachable
+from raylite.policies.features.watch import digest_of
+from raylite.policies.query import Statement, Watch
+from raylite.policies.session import PRIMARY_ONLY
+from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.background import background
+from raylite.router.execution.json_encoding import NotJson, encodes_as_object
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.results import Asked, Result, results_of
+from raylite.router.execution.session_order import SessionAsker
+from raylite.router.query.watch import poll
+
+_SESSION_FUNCTION: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
+
+
+@encodes_as_object
+class LiveResult(Result, frozen=True, dict=True):
+    """A `Result` that a live query returned.
+
+    Attributes:
+        results: As in `Result`.
+        meta: As in `Result`.
+        success: As in `Result`.
+        bookmark: A bookmark that covers the result. A session that starts from it sees this state or a newer one.
+    """
+
+    bookmark: str = ""
+
+    def __reduce__(self) -> tuple[Callable[..., Result], tuple[object, ...]]:
+        return _live_result, (Result.__copy__(self), self.bookmark)
+
+    def __copy__(self) -> LiveResult:
+        return _live_result(self, self.bookmark)
+
+
+def _live_result(result: Result, bookmark: str) -> LiveResult:
+    live = LiveResult(result.results, result.meta, result.success, bookmark)
+    live.__dict__["_table"] = result.columns, result.rows
+    return live
+
+
+class ResultPoller:
+    """The client's state of one live query.
+
+    Args:
+        session: Supplies the bookmark that each result must include, and sees each result.
+        statement: The statement.
+        seconds: The time limit for each run, and for retries while no copy responds.
+        digest: The digest of a result that the consumer already has.
+
+    Attributes:
+        digest: The digest of the last accepted result.
+    """
+
+    def __init__(
+        self, session: SessionAsker, statement: Statement, seconds: float, digest: bytes = b""
+    ) -> None:
+        self.session, self.digest = session, digest
+        self._seconds, self._after = seconds, ""
+        self._query = session.read_query(statement, seconds)
+        if not _SESSION_FUNCTION.search(
+            statement.sql
+        ):  # different counters would keep sessions from sharing runs
+            self._query = replace(self._query, recalls=None)
+
+    async def wait(self, idle_seconds: float) -> Asked | None:
+        """Return a result that differs from the last accepted one, or None if none appears within `idle_seconds`.
+
+        The same result is returned again until it is passed to `accept`, so an interrupt loses nothing.
+        """
+        session, until = self.session, boottime() + idle_seconds
+        while True:
+            if session.doubts:
+                await session.settle(self._seconds)
+            state, began = session.state, boottime()
+            # A session that needs the primary once needs a fresh run there, which a poll that waits does not promise.
+            after = "" if state.needs_primary and not state.stays else self._after
+            wait = max(0.0, min(until - began, limits.WATCH_POLL_SECONDS)) if after else 0.0
+            query = replace(
+                self._query,
+                bookmark=state.text,
+                seconds=wait + self._seconds,
+                primary=state.needs_primary,
+                watch=Watch(after, self.digest, wait, self._seconds),
+            )
+            answer, attempts = await poll(session.router, query)
+            if answer.results:
+                return Asked(answer, attempts, 1000 * (boottime() - began))
+            self._after = answer.seen
+            if not after:
+                session.saw(answer.bookmark)
+            if boottime() >= until:
+                if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
+                    return None
+                self._after = ""  # no run has seen the latest commit yet, so one last run decides
+
+    def accept(self, asked: Asked) -> str:
+        """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
+        answer = asked.answer
+        self.session.saw(answer.bookmark)
+        self.digest, self._after = digest_of(answer.results), answer.seen
+        return answer.bookmark
+
+
+class _LiveQuery(NotJson):
+    """The state that the blocking and the asyncio iterator share."""
+
+    def __init__(
+        self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
+    ) -> None:
+        session = _session_of(asker)
+        self._poller = ResultPoller(session, statement, seconds_of(seconds, session.seconds, asker.config))
+        self._sql, self._idle_seconds = statement.sql, _checked_idle(idle_seconds)
+        self._waiting: asyncio.Task[Asked | None] | None = None
+        self._is_closed = False
+
+    def __repr__(self) -> str:
+        return f"<{'closed ' if self._is_closed else ''}live query {self._sql[:60]!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling a live query", "Pass the statement, and call `watch()` in the other process."
+        )
+
+    async def _wait(self) -> Asked | None:
+        """Return the next result, or None if the loop is over."""
+        if self._is_closed:
+            return None
+        if self._waiting is not None:
+            raise ParameterError(
+                "another thread or task is already waiting for this live query",
+                "Call `watch()` once for each consumer.",
+            )
+        waiting = self._waiting = asyncio.create_task(self._poller.wait(self._idle_seconds))
+        try:
+            if not self._is_closed:  # another thread's `close` may have missed the task
+                await asyncio.wait([waiting])
+        finally:
+            waiting.cancel()
+            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
+            self._waiting = None
+        return None if self._is_closed else waiting.result()
+
+    def _accept(self, asked: Asked | None) -> LiveResult | None:
+        if asked is None:
+            return None
+        result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return _live_result(result, self._poller.accept(asked))
+
+    def _close(self) -> None:
+        self._is_closed = True
+        if (waiting := self._waiting) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                waiting.get_loop().call_soon_threadsafe(waiting.cancel)
+
+
+class LiveQuery(_LiveQuery):
+    """An iterator over the changing results of a statement, created by `Statement.watch`.
+
+    Each item is a `LiveResult`. After an error, an interrupt or an `idle_timeout`, another loop continues where the
+    last one stopped. As a context manager, the iterator is closed at the end of the block. Only one thread at a time
+    may iterate.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> LiveResult:
+        try:
+            result = self._accept(background.run(self._wait()))
+        except OutcomeUnknown as error:  # the background loop has ended, but a live query writes nothing
+            raise Unreachable(error.database, error.reason) from None
+        if result is None:
+            raise StopIteration
+        return result
+
+    def close(self) -> None:
+        """End the iteration, even if another thread is waiting for the next result. Safe to repeat."""
+        self._close()
+
+
+class AsyncLiveQuery(_LiveQuery):
+    """The asyncio version of `LiveQuery`, for use with `async for` and `async with`."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> LiveResult:
+        if (result := self._accept(await self._wait())) is None:
+            raise StopAsyncIteration
+        return result
+
+    async def close(self) -> None:
+        """End the iteration, even if another task is waiting for the next result. Safe to repeat."""
+        self._close()
+
+
+def _session_of(asker: Asker) -> SessionAsker:
+    if isinstance(asker, SessionAsker):
+        return asker
+    if isinstance(asker, PrimaryAsker) and not asker.is_past:
+        return SessionAsker(asker.router, asker.database_id, asker.seconds, PRIMARY_ONLY)
+    raise NotAllowed(
+        "watching a statement of a transaction or of a past state",
+        "Prepare the statement on a database or a session.",
+    )
+
+
+def _checked_idle(seconds: object) -> float:
+    if seconds is None:
+        return math.inf
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:
+        raise ParameterError(f"idle_timeout must be a positive number of seconds, not {seconds!r}")
+    return seconds

@@ -1,0 +1,1 @@
+"""Vector indexes: creates, trains and searches them."""

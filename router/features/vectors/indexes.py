@@ -1,0 +1,233 @@
+"""Create, list and drop vector indexes. `Database.create_vector_index` and its neighbours call these functions."""
+
+# ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raylite.actors.features.files.transfers import Stop
+from raylite.actors.features.vectors import vec1
+from raylite.actors.features.vectors.catalog import column_key
+from raylite.actors.platform import machine
+from raylite.actors.sqlite.vector_guard import check_table
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import (
+    Interrupted,
+    LimitExceeded,
+    NotAllowed,
+    OutcomeUnknown,
+    ParameterError,
+    Unavailable,
+)
+from raylite.policies.features.vectors import (
+    CREATE_REQUESTS,
+    ELEMENT_BYTES,
+    REQUESTS,
+    IndexRequest,
+    VectorIndex,
+    describe_mismatch,
+    is_vector_sql,
+    needs_training,
+)
+from raylite.policies.query import OwnSql, Value
+from raylite.policies.sql.tokens import quoted
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.features.files.transfer.moving import on_thread
+from raylite.router.features.vectors.search import check_metric, check_names
+
+if TYPE_CHECKING:
+    from raylite.router.client.database import AsyncDatabase
+
+_POLL: Final = Backoff(0.005, 0.25)
+_LEAST_SECONDS: Final = 0.001
+_SAMPLE_BATCH_BYTES: Final = 1 << 20
+_TABLE: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
+    (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
+    (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
+    FROM pragma_table_list(?1) AS t"""
+
+
+async def list_indexes(database: AsyncDatabase, timeout: float | None) -> list[VectorIndex]:
+    """See `Database.vector_indexes`."""
+    [(listed,)] = (await database.execute(OwnSql("SELECT raylite_vector_indexes()"), timeout=timeout)).rows
+    return msgspec.json.decode(str(listed), type=list[VectorIndex])
+
+
+async def create_index(
+    database: AsyncDatabase,
+    table: str,
+    column: str,
+    dimensions: int | None,
+    metric: str | None,
+    rebuild: bool,
+    timeout: float | None,
+) -> VectorIndex:
+    """See `Database.create_vector_index`."""
+    check_names(table, column)
+    check_metric(metric)
+    check_table(table)
+    if vec1.PATH is None:
+        raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
+    work = _Work(database, table, column, timeout)
+    await work.check_column()
+    existing = await work.settled()
+    if dimensions is None:
+        dimensions = existing.dimensions if existing else await work.first_dimensions()
+    _check_dimensions(dimensions)
+    metric = metric or (existing.metric if existing else "cosine")
+    rows = await work.count()
+    if existing and not (rebuild or existing.problem):
+        is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
+        if is_same and not needs_training(existing.trained_rows, rows, dimensions):
+            return existing
+    await work.check_vectors(dimensions)
+    request = IndexRequest(table, column, metric, dimensions)
+    if needs_training(0, rows, dimensions):
+        request = await work.train(request, rows)
+    created = await work.submit(request)
+    if created is None or created.problem:
+        reason = created.problem if created else "the table or the index was dropped meanwhile"
+        raise ParameterError(f"the vector index on {table}.{column} could not be built: {reason}")
+    return created
+
+
+async def drop_index(database: AsyncDatabase, table: str, column: str, timeout: float | None) -> bool:
+    """See `Database.drop_vector_index`."""
+    check_names(table, column)
+    work = _Work(database, table, column, timeout)
+    if await work.index() is None:
+        return False
+    await work.submit(IndexRequest(table, column))
+    return True
+
+
+def _check_dimensions(dimensions: object) -> None:
+    if type(dimensions) is not int or dimensions < 1:
+        raise ParameterError(f"`dimensions` must be a positive integer, not {dimensions!r}")
+    if dimensions > limits.VECTOR_DIMENSIONS:
+        advice = "Use a model with fewer dimensions, or search without an index."
+        raise LimitExceeded(
+            "the size of a vector", dimensions, limits.VECTOR_DIMENSIONS, "dimensions", advice
+        )
+
+
+class _Work:
+    """The queries about one column, under one deadline. The scans run on the nearest replica."""
+
+    def __init__(self, database: AsyncDatabase, table: str, column: str, timeout: float | None) -> None:
+        config = database.asker.config
+        self._timeout = seconds_of(timeout, config.max_query_seconds, config)
+        self._stop = Stop(self._timeout)
+        self._database, self._session = database, database.with_session("first-primary")
+        self._table, self._column = table, column
+        self._value = f"t.{quoted(column)}"
+        self._from = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
+
+    async def check_column(self) -> None:
+        """Raise unless the column can have an index."""
+        match await self._select(_TABLE, self._table, self._column):
+            case []:
+                raise ParameterError(f"there is no table {self._table!r}")
+            case [(_, _, None, _)]:
+                raise ParameterError(f"table {self._table!r} has no column {self._column!r}")
+            case [(_, is_ordinary, _, hides_rowid)] if hides_rowid or not is_ordinary:
+                raise ParameterError(
+                    f"{self._table!r} cannot have a vector index",
+                    "Use an ordinary table that is not WITHOUT ROWID and has no column named _rowid_.",
+                )
+
+    async def first_dimensions(self) -> int:
+        """Return the size of the column's first vector."""
+        first = f"SELECT length({self._value}) {self._from} AND typeof({self._value}) = 'blob' LIMIT 1"
+        for (size,) in await self._select(first):
+            return max(1, int(size) // ELEMENT_BYTES)
+        raise ParameterError(
+            f"{self._table}.{self._column} holds no blob from which to tell the size of its vectors",
+            "Store the vectors as float32 arrays first, or pass `dimensions`.",
+        )
+
+    async def count(self) -> int:
+        """Return the number of rows that have a vector."""
+        return int((await self._select(f"SELECT count(*) {self._from}"))[0][0])
+
+    async def check_vectors(self, dimensions: int) -> None:
+        """Raise for the first value that is neither NULL nor a valid vector."""
+        described = f"t._rowid_, typeof({self._value}), length({self._value})"
+        invalid = f"SELECT {described} {self._from} AND NOT {is_vector_sql(self._value, dimensions)} LIMIT 1"
+        for rowid, kind, size in await self._select(invalid):
+            problem = describe_mismatch(kind, size, dimensions)
+            raise ParameterError(
+                f"the vector at rowid {rowid} of {self._table}.{self._column} {problem}",
+                "Correct the value or set it to NULL.",
+            )
+
+    async def train(self, request: IndexRequest, rows: int) -> IndexRequest:
+        """Download a random sample and train on it."""
+        import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for these imports
+
+        from raylite.router.features.vectors.training import train  # noqa: PLC0415
+
+        vector_bytes = ELEMENT_BYTES * request.dimensions
+        size = min(limits.VECTOR_SAMPLE_ROWS, limits.VECTOR_SAMPLE_BYTES // vector_bytes)
+        chosen = await self._select(f"SELECT t._rowid_ {self._from} ORDER BY random() LIMIT ?", size)
+        rowids, step = [rowid for (rowid,) in chosen], _SAMPLE_BATCH_BYTES // vector_bytes
+        fetch = (
+            f"SELECT {self._value} FROM json_each(?) AS j CROSS JOIN {quoted(self._table)} AS t "
+            f"ON t._rowid_ = j.value WHERE {is_vector_sql(self._value, request.dimensions)}"
+        )
+        packed = bytearray()
+        for start in range(0, len(rowids), step):
+            listed = msgspec.json.encode(rowids[start : start + step]).decode()
+            packed += b"".join(vector for (vector,) in await self._select(fetch, listed))
+        sample = np.frombuffer(packed, np.float32).reshape(-1, request.dimensions)
+        if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
+            return request
+        return await on_thread(partial(train, request, sample, rows, self._check), self._stop)
+
+    async def submit(self, request: IndexRequest) -> VectorIndex | None:
+        """Store a request, wait until the primary has carried it out, and return the column's index."""
+        values = msgspec.structs.astuple(request)
+        insert = self._database.prepare(
+            f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})"
+        )
+        await self._database.batch([CREATE_REQUESTS, insert.bind(*values)], timeout=self._seconds())
+        try:
+            return await self.settled()
+        except Unavailable as error:
+            reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
+            raise OutcomeUnknown(self._database.name, reason) from error
+
+    async def settled(self) -> VectorIndex | None:
+        """Wait until the column's index is not being built, and return it."""
+        for attempt in count():
+            index = await self.index()
+            if index is None or not index.building:
+                break
+            await asyncio.sleep(_POLL.delay(attempt, machine.here.random()))
+        return index
+
+    async def index(self) -> VectorIndex | None:
+        """Return the column's index."""
+        key = column_key(IndexRequest(self._table, self._column))
+        found = await list_indexes(self._database, self._seconds())
+        return next((one for one in found if column_key(one) == key), None)
+
+    async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
+        return (await self._session.execute(OwnSql(sql), params, timeout=self._seconds())).rows
+
+    def _seconds(self) -> float:
+        self._check()
+        return min(max(self._stop.left, _LEAST_SECONDS), self._timeout)
+
+    def _check(self) -> None:
+        if self._stop.due:
+            raise Interrupted(
+                f"the work on the vector index of {self._table}.{self._column}", "Use a longer timeout."
+            )

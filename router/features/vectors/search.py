@@ -1,0 +1,171 @@
+"""Build the one statement that runs a vector search. `Queries.vector_search` documents the arguments."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, Final
+
+from raylite.policies.errors import ParameterError, StatementError
+from raylite.policies.features.vectors import (
+    DISTANCE_FUNCTIONS,
+    ELEMENT_BYTES,
+    MAX_SQUARED_NORM,
+    MIN_OVERSAMPLING,
+    TUNED_K,
+)
+from raylite.policies.query import Statement, Value
+from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
+from raylite.router.execution.conversion import type_name
+from raylite.router.execution.parameters import Parameters, bound
+
+_FILTERED_FACTOR: Final = 10
+"""A search with a filter asks the index for this many times as many neighbours."""
+_MATCHES_PER_ROW: Final = 5
+"""The candidates are trusted if this many of them match for each row of the result. Otherwise the best rows may lie
+beyond the candidates, and the statement compares all matching rows instead."""
+
+
+def search_statement(
+    table: str,
+    column: str,
+    vector: object,
+    k: int,
+    where: str | None,
+    params: Parameters,
+    columns: Sequence[str] | None,
+    metric: str | None,
+    effort: float,
+    exact: bool,
+) -> Statement:
+    """Validate the arguments of a search and return its statement."""
+    check_names(table, column)
+    check_metric(metric)
+    if isinstance(k, bool) or not hasattr(k, "__index__") or k < 1:
+        raise ParameterError(f"k must be a positive integer, not {k!r}")
+    if isinstance(effort, bool) or not isinstance(effort, int | float) or not 0 < effort < math.inf:
+        raise ParameterError(f"the effort must be a positive number, not {effort!r}")
+    names = None if columns is None else tuple(columns)
+    if isinstance(columns, str) or not all(isinstance(one, str) for one in names or ()):
+        raise ParameterError(f"`columns` must be a list of column names, not {columns!r}")
+    k, given = operator.index(k), _filter_values(where, params)
+    tuned = max(k, TUNED_K)
+    neighbours = tuned if where is None else _FILTERED_FACTOR * tuned
+    own = (
+        table,
+        column,
+        as_query(vector),
+        neighbours,
+        metric,
+        0 if exact else effort,
+        _MATCHES_PER_ROW * tuned,
+        k,
+    )
+    return bound(_sql(table, column, where, names), (*given, *own))
+
+
+@lru_cache(64)
+def _sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
+    """SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
+
+    With a bare parameter after LIMIT, SQLite would compile the statement again for each search.
+    """
+    source = quoted(table)
+    indexed = "raylite_vector_metric(:_table, :_column)"
+    distance = (
+        f"CASE ifnull(:_metric, {indexed}) WHEN 'l2' THEN sqrt(vec1_l2_distance(m.vector, :_query)) "
+        "ELSE max(vec1_cos_distance(m.vector, :_query), 0.0) END"
+    )
+    selected = "t.*, " if columns is None else "".join(f"t.{quoted(one)}, " for one in columns)
+    return f"""WITH
+_matching AS NOT MATERIALIZED (
+  SELECT {source}._rowid_ AS id, {source}.{quoted(column)} AS vector FROM {source}
+  WHERE {source}.{quoted(column)} IS NOT NULL AND ({"1" if where is None else where}
+)),
+_candidates AS NOT MATERIALIZED (
+  SELECT key AS place, value AS id FROM json_each(raylite_vector_candidates(:_table, :_column, :_query, :_neighbours,
+    CASE WHEN :_metric IS NOT NULL AND :_metric != {indexed} THEN 0 ELSE :_effort END))),
+_near AS MATERIALIZED (
+  SELECT m.id, {distance} AS distance, c.place < {MIN_OVERSAMPLING} * :_neighbours AS is_ranked
+  FROM _candidates AS c CROSS JOIN _matching AS m ON m.id = c.id),
+_plan AS MATERIALIZED (SELECT total(is_ranked) < :_needed AS is_exact FROM _near),
+_best AS (
+  SELECT id, distance FROM _plan CROSS JOIN _near WHERE NOT is_exact
+  UNION ALL SELECT m.id, {distance} FROM _plan CROSS JOIN _matching AS m WHERE is_exact
+  ORDER BY 2 NULLS LAST, 1 LIMIT :_k + 0)
+SELECT {selected}b.distance AS distance FROM _best AS b CROSS JOIN {source} AS t ON t._rowid_ = b.id
+WHERE b.distance IS NOT NULL ORDER BY b.distance, b.id"""
+
+
+def _filter_values(where: str | None, params: Parameters) -> tuple[Value, ...]:
+    if where is not None and not (isinstance(where, str) and where.strip()):
+        raise ParameterError(f"`where` must be an SQL condition, not {where!r}")
+    given = bound(where or "1", params).params
+    count, names = 0, set()
+    for _, marker, _ in tokens_of(where or "", TokenKind.PARAMETER):
+        if marker[1:].isdigit() and marker[0] == "?":
+            count = max(count, int(marker[1:]))
+        elif marker == "?" or marker not in names:
+            count += 1
+            names.add(marker)
+    if count != len(given):
+        raise ParameterError(f"`where` has {count} parameters, but `params` has {len(given)} values")
+    return given
+
+
+def as_query(vector: Any) -> bytes:
+    """Return a sequence or array of numbers as float32 values. Bytes are taken to be such values already."""
+    import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for the import
+
+    advice = "Pass one vector as a list of numbers or a one-dimensional array."
+    try:
+        is_packed = isinstance(vector, bytes | bytearray)
+        array = np.frombuffer(vector, np.float32) if is_packed else np.asarray(vector)
+    except (TypeError, ValueError) as error:
+        raise ParameterError(f"the query is not a vector: {error}", advice) from error
+    if array.dtype.kind not in "iuf":
+        raise ParameterError(
+            f"the query must hold real numbers, but is a {type_name(vector)} of {array.dtype}", advice
+        )
+    if array.ndim != 1 or not array.size:
+        raise ParameterError(f"the query must be one vector, but has the shape {array.shape}", advice)
+    if not float(np.abs(array).max()) <= (MAX_SQUARED_NORM / array.size) ** 0.5:
+        raise ParameterError("the query vector contains NaN, infinity or a value that is too large")
+    return array.astype(np.float32).tobytes()
+
+
+def check_names(table: object, column: object) -> None:
+    """Raise `ParameterError` unless both can be names."""
+    if not all(isinstance(one, str) and one for one in (table, column)):
+        raise ParameterError(
+            f"the table and the column must be given by name, not as {table!r} and {column!r}"
+        )
+
+
+def check_metric(metric: object) -> None:
+    """Raise `ParameterError` unless this is a metric or None."""
+    if metric is not None and not (isinstance(metric, str) and metric in DISTANCE_FUNCTIONS):
+        raise ParameterError(f"the metric must be 'cosine' or 'l2', not {metric!r}")
+
+
+@contextmanager
+def explaining(table: str, column: str, vector: object) -> Generator[None]:
+    """Replace the errors that SQLite reports in terms of the generated statement."""
+    try:
+        yield
+    except StatementError as error:
+        if error.message.endswith("_distance: bad arguments"):
+            dimensions = len(as_query(vector)) // ELEMENT_BYTES
+            raise ParameterError(
+                f"the query has {dimensions} dimensions, but a value in {table}.{column} is not a blob of "
+                f"{dimensions} float32 values",
+                'Store each vector as `array.astype("float32")`. `create_vector_index` finds the rows that differ.',
+            ) from None
+        if error.message.endswith("._rowid_"):
+            raise ParameterError(
+                f"cannot search {table!r}, because it is a view or a WITHOUT ROWID table"
+            ) from None
+        raise StatementError(error.message, error.code) from None

@@ -1,0 +1,139 @@
+"""Train a vec1 model in the client, and measure which search settings reach the target recall."""
+
+from __future__ import annotations
+
+import math
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Final
+
+import apsw
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from raylite.actors.features.vectors import vec1
+from raylite.actors.sqlite.errors import translate
+from raylite.policies import limits
+from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
+
+_RECALL: Final = 0.98
+"""The target on the sample. It leaves a margin for the error of the estimate."""
+_QUANTIZER_RECALL: Final = 0.992
+"""The target if all buckets are scanned, which leaves the rest of the loss to the choice of buckets."""
+_OVERSAMPLINGS: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
+_QUERIES: Final = 500
+_QUERIES_AT_ONCE: Final = 50
+_ELEMENTS_PER_CODE: Final = 8
+_MIN_ROWS_PER_BUCKET: Final = 32
+_MAX_THREADS: Final = 8
+
+
+def train(
+    request: IndexRequest, sample: NDArray[np.float32], rows: int, check: Callable[[], None]
+) -> IndexRequest:
+    """Return the request with a model and its settings. Blocks.
+
+    Args:
+        request: The index to train.
+        sample: Vectors of the table in random order.
+        rows: The number of vectors in the table.
+        check: Polled during the work. It raises to stop the training.
+    """
+    held_out = min(_QUERIES, len(sample) // 8)
+    queries, vectors = sample[:held_out], sample[held_out:]
+    buckets = min(round(1.6 * math.sqrt(rows)), len(vectors) // _MIN_ROWS_PER_BUCKET, limits.VECTOR_BUCKETS)
+    options = {
+        "distance": "cos" if request.metric == "cosine" else "l2",
+        "nbucket": buckets,
+        "quantizer": "pq",
+        "codesize": _code_bytes(request.dimensions),
+        "residual": False,  # a search then builds one lookup table rather than one for each bucket
+        "nthread": min(os.cpu_count() or 1, _MAX_THREADS),
+        "progress": "progress",
+    }
+    try:
+        with closing(apsw.Connection(":memory:")) as connection:
+            vec1.load(connection)
+            connection.create_scalar_function("progress", lambda *_: check())
+            connection.execute("CREATE VIRTUAL TABLE sample USING vec1(vector)")
+            with connection:
+                numbered = ((rowid, one.tobytes()) for rowid, one in enumerate(vectors))
+                connection.executemany("INSERT INTO sample (rowid, vector) VALUES (?, ?)", numbered)
+            settings = msgspec.json.encode(options).decode()
+            model: bytes = connection.execute("SELECT vec1_train(vector, ?) FROM sample", (settings,)).get
+            connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
+            # The ten nearest rows of the table are as far away as fewer rows of the sample.
+            k = max(1, round(TUNED_K * len(sample) / rows))
+            trial = _Trial(connection, queries, _nearest(queries, vectors, k, request.metric), k, check)
+            oversampling = _first(_OVERSAMPLINGS, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL)
+            probes = _first(range(1, buckets + 1), lambda one: trial.recall(one, oversampling) >= _RECALL)
+            recall = round(trial.recall(probes, oversampling), 3)
+    except (apsw.Error, MemoryError) as error:
+        check()
+        raise translate(error, "the training sample") from error
+    return msgspec.structs.replace(
+        request, trained_rows=rows, probes=probes, oversampling=oversampling, recall=recall, model=model
+    )
+
+
+def _code_bytes(dimensions: int) -> int:
+    """Return the size of a compressed vector. Every byte must encode at least one element."""
+    codes = range(
+        max(limits.VECTOR_TRAINED_DIMENSIONS, min(dimensions // _ELEMENTS_PER_CODE, 256)), dimensions + 1
+    )
+    return next(one for one in codes if (one - 1) * -(-dimensions // one) < dimensions)
+
+
+def _first(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
+    """Return the smallest choice that suffices, or else the largest."""
+    return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
+
+
+def _nearest(
+    queries: NDArray[np.float32], vectors: NDArray[np.float32], k: int, metric: str
+) -> list[set[int]]:
+    """Return for each query the vectors that are at most as far as its k-th neighbour."""
+    if metric == "cosine":
+        lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
+        vectors = np.divide(vectors, lengths, out=np.zeros_like(vectors), where=lengths > 0)
+        offsets = np.zeros(1, np.float32)
+    else:
+        centre = vectors.mean(axis=0)  # a large common offset would swamp the differences
+        queries, vectors = queries - centre, vectors - centre
+        offsets = np.einsum("ij,ij->i", vectors, vectors) / 2
+    found: list[set[int]] = []
+    for start in range(0, len(queries), _QUERIES_AT_ONCE):
+        for scores in offsets - queries[start : start + _QUERIES_AT_ONCE] @ vectors.T:
+            found.append(
+                set(np.flatnonzero(scores <= np.partition(scores, k - 1)[k - 1])[: 100 * k].tolist())
+            )
+    return found
+
+
+class _Trial:
+    """Searches the index of the sample with held-out queries."""
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        queries: NDArray[np.float32],
+        nearest: list[set[int]],
+        k: int,
+        check: Callable[[], None],
+    ) -> None:
+        self._connection, self._k, self._check = connection, k, check
+        self._cases = [(query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)]
+
+    def recall(self, probes: int, oversampling: int) -> float:
+        """Return the share of the nearest vectors that are among the candidates. Reranking finds all of those."""
+        self._check()
+        settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
+        for query, nearest in self._cases:
+            candidates = self._connection.execute(
+                "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)
+            )
+            found += min(self._k, len(nearest.intersection(msgspec.json.decode(candidates.get))))
+        return found / (self._k * len(self._cases))

@@ -1,0 +1,1 @@
+"""A client's routes and connections to primaries and replicas."""

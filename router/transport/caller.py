@@ -1,0 +1,162 @@
+"""The `Transport` and `Directory` through which routers reach a running system."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Sequence
+from typing import Any, cast
+
+from raylite.actors.cluster import ray_actors
+from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.cluster.locations import through_host
+from raylite.actors.service.rpc import is_not_running
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
+from raylite.actors.stream.connection import Connection
+from raylite.policies import limits
+from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
+from raylite.policies.features.transfer import TransferReply, TransferRequest
+from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.system import Settings
+from raylite.router.query.ports import Route
+from raylite.router.transport.connections import ConnectionPool
+from raylite.router.transport.local_replicas import LocalReplicas
+from raylite.router.transport.replica_requests import ReplicaRequests
+from raylite.router.transport.route_cache import RouteCache
+from raylite.router.transport.routing_table import RoutingTableWatcher
+
+FORKED = (
+    "using raylite in a child process forked from an already connected process",
+    'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
+)
+"""Arguments of `NotAllowed`. A forked child shares its parent's sockets and has none of its threads."""
+LEFT = (
+    "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
+    "Connect again to get a new handle.",
+)
+
+
+class Caller:
+    """Sends the requests of one client region, over direct connections or, without `streams`, as Ray calls."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        region: str,
+        around: RaySurroundings,
+        routing: RoutingTableWatcher,
+        *,
+        streams: bool,
+    ) -> None:
+        self.region, self._around, self._streams = region, around, streams
+        self._routes = RouteCache(routing, region, settings.regions)
+        self._routing, self._replica_requests = routing, ReplicaRequests(self._call)
+        self._pool = ConnectionPool(settings, region, around, self._routes.round_trips)
+        self._replicas = LocalReplicas(settings, routing, region, self._call)
+        self.near = self._replicas.get  # bound here, which saves a call in every in-process read
+        self._cancels: set[asyncio.Task[None]] = set()
+        self._process = os.getpid()
+
+    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+        """Send a query and return the actor's response."""
+        if self._streams:
+            answer = await (await self._pool.acquire(actor, seconds)).ask(query, seconds)
+        elif self._around.locations.host_of(actor):
+            answer = await self._call_guest(actor, query, seconds)
+        else:
+            return await ray_actors.ask(actor, query, seconds)
+        assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
+        return answer
+
+    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+        """See `ConnectionPool.ask_blocking`."""
+        return self._pool.ask_blocking(actor, query, seconds)
+
+    def cancel(self, actors: Sequence[str], number: int) -> None:
+        """Cancel a query in the background. An actor that misses the message stops at the timeout."""
+        for actor in actors:
+            task = asyncio.create_task(self._cancel(actor, number))
+            self._cancels.add(task)
+            task.add_done_callback(self._cancels.discard)
+
+    async def _cancel(self, actor: str, number: int) -> None:
+        with contextlib.suppress(Error):
+            await self._around.call(actor, "cancel", number, seconds=limits.CLOSE_SECONDS)
+
+    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+        """Send one step of an export or import. Raise the actor's error."""
+        if self._streams:
+            reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
+        elif self._around.locations.host_of(actor):
+            reply = await self._call_guest(actor, request, seconds)
+            if isinstance(reply, Failure):
+                raise from_failure(reply)
+        else:
+            return await ray_actors.request(actor, request, seconds)
+        assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
+        return reply
+
+    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+        """Send a query if a connection is already open, and return the future response."""
+        connection = self._pool.get(actor)
+        return cast("asyncio.Future[Answer | Failure]", connection.start(query)) if connection else None
+
+    async def connection(self, actor: str) -> Connection:
+        """See `ConnectionPool.connection`."""
+        return await self._pool.connection(actor)
+
+    def known(self, name: str) -> Route | None:
+        """Return the cached route, or None if it must be fetched.
+
+        Raises:
+            NotAllowed: This process was forked, or the caller is closed.
+        """
+        if os.getpid() != self._process:
+            raise NotAllowed(*(FORKED if self._process else LEFT))
+        return self._routes.ranked.get(name) or self._routes.rank(name)
+
+    async def route(self, name: str) -> Route:
+        """Return the route, and wake the database if necessary. Raise as `known` and `RouteCache.fetch`."""
+        self.known(name)
+        return await self._routes.fetch(name)
+
+    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+        """See `Directory.await_change`."""
+        await self._routing.await_change(name, seconds, had_route=failed is not None)
+
+    def responded(self, name: str) -> None:
+        """See `Directory.responded`."""
+        self._routing.responded(name)
+
+    def open_replica(self, name: str, route: Route) -> None:
+        """See `Directory.open_replica`."""
+        self._replica_requests.request(name, route)
+
+    async def missed(self, name: str) -> None:
+        """See `Directory.missed`."""
+        await self._routing.report_silent(name)
+
+    async def _call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await self._around.call(actor, method, *arguments, seconds=seconds)
+
+    async def _call_guest(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+        """Send a request as a Ray call of the guest's host. Raise as `Transport.ask`."""
+        call = through_host(self._around.call_process, self._around.locations.host_of(actor))
+        try:
+            encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
+        except Unreachable as error:
+            if is_not_running(error):
+                raise
+            raise NoReply(actor, error.reason) from error
+        return decode_payload(encoded) if encoded else None
+
+    async def close(self) -> None:
+        """Refuse new queries, deliver pending cancellations, and close all connections."""
+        self._process = 0
+        await asyncio.gather(*self._cancels)
+        await self._replica_requests.close()
+        await self._pool.close()
+        await self._replicas.close()

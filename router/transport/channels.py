@@ -1,0 +1,93 @@
+"""A client's connections to guests, which are channels on one trunk for each host."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.connection import Connection, OnReply
+from raylite.policies import limits
+from raylite.policies.query import Mode, Query
+
+KEPT_CHANNELS: Final = 1024
+"""Channels that a client keeps open. Each costs a few KB on both sides, and reopening one costs a round trip."""
+_CHECKED_CHANNELS: Final = 8
+"""Channels that are considered for closing whenever one opens."""
+
+
+class GuestConnection(Connection):
+    """A connection that tells from its own requests whether the guest keeps any state for it."""
+
+    _transactions: dict[bytes, float] | None = None
+    """When each open transaction sent its latest query."""
+    _transferred_at: float | None = None
+    _is_used = False
+
+    def post(self, message: Payload, on_reply: OnReply | asyncio.Future[Payload | None]) -> None:
+        """See `Connection.post`."""
+        self._is_used = True
+        if not isinstance(message, Query):
+            self._transferred_at = boottime()
+        elif message.transaction:
+            self._transactions = self._transactions or {}
+            if message.mode in (Mode.COMMIT, Mode.ROLLBACK):
+                self._transactions.pop(message.transaction, None)
+            else:
+                self._transactions[message.transaction] = boottime()
+                if len(self._transactions) > limits.CONNECTION_REQUESTS:  # abandoned ones
+                    del self._transactions[next(iter(self._transactions))]
+        super().post(message, on_reply)
+
+    def is_needed(self, opened_at: float, transaction_seconds: float) -> bool:
+        """Return whether closing the connection could fail a request, a transaction or a transfer."""
+        now = boottime()
+        return (
+            self.waiting > 0
+            or (not self._is_used and now < opened_at + limits.CONNECT_SECONDS)
+            or (
+                self._transferred_at is not None and now < self._transferred_at + limits.TRANSFER_IDLE_SECONDS
+            )
+            # A transaction that got no COMMIT or ROLLBACK has ended at its time limit.
+            or any(now < at + transaction_seconds for at in (self._transactions or {}).values())
+        )
+
+
+class ChannelCache:
+    """Open channels by guest name. Beyond KEPT_CHANNELS, it closes the least recently used ones that are not needed."""
+
+    def __init__(self, transaction_seconds: float) -> None:
+        self._transaction_seconds = transaction_seconds
+        self._open: OrderedDict[str, tuple[GuestConnection, float]] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def get(self, actor: str) -> Connection | None:
+        """Return the open channel to a guest, if any."""
+        found = self._open.get(actor)
+        if found is None or not found[0].is_open:
+            return None
+        self._open.move_to_end(actor)
+        return found[0]
+
+    def add(self, actor: str, connection: GuestConnection) -> None:
+        """Keep a new channel until it closes."""
+        self._open[actor] = connection, boottime()
+        self._open.move_to_end(actor)
+        connection.on_closed(lambda _: self._closed(actor, connection))
+        for _ in range(_CHECKED_CHANNELS):
+            if len(self._open) <= KEPT_CHANNELS:
+                break
+            name, (oldest, opened_at) = next(iter(self._open.items()))
+            if oldest.is_needed(opened_at, self._transaction_seconds):
+                self._open.move_to_end(name)
+            else:
+                del self._open[name]
+                oldest.close()
+
+    def _closed(self, actor: str, connection: Connection) -> None:
+        if actor in self._open and self._open[actor][0] is connection:
+            del self._open[actor]

@@ -1,0 +1,178 @@
+"""A client's connections to actors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections import deque
+from functools import cached_property, partial
+
+from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.platform.machine import boottime
+from raylite.actors.service.service import answers_nothing, distance_of
+from raylite.actors.stream.blocking import BlockingConnection
+from raylite.actors.stream.connection import Connection, Cork
+from raylite.actors.stream.group import Party
+from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
+from raylite.actors.stream.server import connect, report_crash
+from raylite.actors.stream.trunk import Trunk
+from raylite.actors.stream.trunk_pool import TrunkPool
+from raylite.policies import limits
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.query import Answer, Query
+from raylite.policies.system import Settings
+from raylite.router.transport.channels import ChannelCache, GuestConnection
+from raylite.router.transport.latency import RoundTrips, watch
+
+
+class ConnectionPool:
+    """One multiplexed connection per actor for the event loop, and idle blocking connections for other threads.
+
+    A dedicated actor has its own socket. A guest has a channel on the trunk to its host, and no blocking connection.
+    """
+
+    def __init__(
+        self, settings: Settings, region: str, around: RaySurroundings, round_trips: RoundTrips
+    ) -> None:
+        self._around, self._round_trips = around, round_trips
+        self._identity = Identity(f"driver:{os.getpid()}", region, settings.key)
+        self._distance = distance_of(settings)
+        self._tls = tls_from_environment(os.environ)
+        self._dials: dict[str, asyncio.Task[Connection]] = {}
+        self._open: dict[str, Connection] = {}
+        self._watches: set[asyncio.Task[None]] = set()
+        self._blocking: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
+        self._party = Party(self._identity, answers_nothing, report_crash)
+        self._channels = ChannelCache(settings.config.transaction_seconds)
+
+    @cached_property
+    def _trunks(self) -> TrunkPool:
+        return TrunkPool(
+            self._identity,
+            self._around.endpoint,
+            Cork(asyncio.get_running_loop()),
+            tls=self._tls,
+            distance=self._distance,
+            round_trips=self._round_trips,
+        )
+
+    def get(self, actor: str) -> Connection | None:
+        """Return the connection to the actor if one is open."""
+        return self._open.get(actor) or self._channels.get(actor)
+
+    async def acquire(self, actor: str, seconds: float) -> Connection:
+        """Return the connection to the actor, and dial if necessary. Raise `Unreachable` after `seconds`."""
+        if (connection := self.get(actor)) is not None:
+            return connection
+        try:
+            return await asyncio.wait_for(self.connection(actor), seconds)
+        except (Unreachable, TimeoutError) as error:
+            self._round_trips.forget(actor)
+            # The summary would show the node's address to HTTP clients.
+            outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
+            raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
+
+    async def connection(self, actor: str) -> Connection:
+        """As `acquire`, without a timeout. Waiters share one dial, which outlives a cancelled waiter."""
+        if (connection := self.get(actor)) is not None:
+            return connection
+        dial = self._dials.get(actor)
+        if dial is None or dial.done():
+            dial = self._dials[actor] = asyncio.create_task(self._dial(actor))
+            dial.add_done_callback(partial(self._dialled, actor))
+        return await asyncio.shield(dial)
+
+    def _dialled(self, actor: str, dial: asyncio.Task[Connection]) -> None:
+        if self._dials.get(actor) is dial:
+            del self._dials[actor]
+        if not dial.cancelled():
+            dial.exception()  # retrieve it, because every waiter may have timed out
+
+    async def _dial(self, actor: str) -> Connection:
+        if host := self._around.locations.host_of(actor):
+            return await self._open_channel(actor, await self._trunks.to_process(host))
+        endpoint = await self._around.endpoint(actor)
+        if endpoint.host_actor:
+            return await self._open_channel(actor, await self._trunks.to_endpoint(endpoint))
+        return await self._connect(actor, endpoint)
+
+    async def _open_channel(self, actor: str, trunk: Trunk) -> Connection:
+        # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
+        # would cost one call for each guest of a host that has restarted.
+        connection = await trunk.open(actor, self._party, GuestConnection)
+        self._channels.add(actor, connection)
+        return connection
+
+    async def _connect(self, actor: str, endpoint: Endpoint) -> Connection:
+        connection = await connect(
+            self._identity,
+            endpoint,
+            answers_nothing,
+            tls=self._tls,
+            distance=self._distance,
+            connections=self._party.connections,
+        )
+        try:
+            first_ms = 1000 * await connection.ping(limits.CONNECT_SECONDS)
+        except Error as error:  # no request has been sent yet
+            connection.close()
+            raise Unreachable(
+                actor, "the actor accepted the connection but did not respond to a ping"
+            ) from error
+        self._blocking[actor], self._open[actor] = (endpoint, deque()), connection
+        connection.on_closed(lambda _: self._closed(actor, connection))
+        self._round_trips.forget(actor)
+        self._round_trips.record(actor, first_ms)
+        task = asyncio.create_task(watch(connection, partial(self._round_trips.record, actor)))
+        self._watches.add(task)
+        task.add_done_callback(self._watches.discard)
+        return connection
+
+    def _closed(self, actor: str, connection: Connection) -> None:
+        if self._open.get(actor) is connection:
+            del self._open[actor]
+            _close_all(self._blocking.pop(actor)[1])
+
+    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+        """Run a query on the calling thread. Return None if the event loop must run it instead.
+
+        This requires an open multiplexed connection to the actor, because only that one detects a dead peer.
+        """
+        blocking = self._blocking.get(actor)
+        if blocking is None:
+            return None
+        (endpoint, idle), deadline = blocking, boottime() + seconds
+        try:
+            try:
+                connection = idle.pop()
+            except IndexError:
+                connection = BlockingConnection(self._identity, endpoint, self._tls, self._distance, seconds)
+            answer = connection.ask(query, max(0.001, deadline - boottime()))
+        except Error:  # the caller retries on the event loop, which handles failures
+            _close_all(idle)
+            return None
+        idle.append(connection)
+        if len(idle) > limits.BLOCKING_CONNECTIONS or self._blocking.get(actor) is not blocking:
+            _close_all(idle)
+        return answer if isinstance(answer, Answer) else None
+
+    async def close(self) -> None:
+        """Close all connections."""
+        for task in (*self._watches,):
+            task.cancel()
+        dials, self._dials = list(self._dials.values()), {}
+        for dial in dials:
+            dial.cancel()
+        await asyncio.gather(*dials, return_exceptions=True)
+        await self._trunks.stop()
+        await self._party.connections.stop()
+        for _, idle in self._blocking.values():
+            _close_all(idle)
+
+
+def _close_all(idle: deque[BlockingConnection]) -> None:
+    """Close idle connections. Several threads may do so at once."""
+    with contextlib.suppress(IndexError):
+        while True:
+            idle.pop().close()

@@ -1,0 +1,81 @@
+"""Measure the round-trip time to actors, and detect actors that have stopped responding."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import count
+from typing import Final, Protocol
+
+from raylite.actors.platform import machine
+from raylite.policies import limits
+from raylite.policies.backoff import Backoff
+from raylite.policies.errors import Error
+
+MEASURING = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
+"""Pauses between pings. They start short, because a sample taken during startup is often too high."""
+MEASURED_ACTORS: Final = 1024
+"""Actors whose samples are kept. A guest has none, because its host is measured instead."""
+
+
+class Watched(Protocol):
+    """The part of a connection that `watch` uses."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether neither side has closed the connection."""
+        ...
+
+    @property
+    def waiting(self) -> int:
+        """The number of requests that await a reply."""
+        ...
+
+    async def ping(self, seconds: float) -> float:
+        """Return the round-trip time in seconds. Raise `NoReply` or `Unreachable`."""
+        ...
+
+    def abort(self, reason: str) -> None:
+        """Close the connection immediately."""
+        ...
+
+
+class RoundTrips:
+    """The latest round-trip times to each actor. `on_change` is called after every change."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self._samples_ms: dict[str, tuple[float, ...]] = {}
+
+    def record(self, actor: str, round_trip_ms: float) -> None:
+        """Add a sample, which replaces the oldest one if the window is full."""
+        # Replace the window instead of changing it: other threads read it without a lock.
+        samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
+        self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES :]
+        if len(self._samples_ms) > MEASURED_ACTORS:
+            del self._samples_ms[next(iter(self._samples_ms))]
+        self._on_change()
+
+    def forget(self, actor: str) -> None:
+        """Discard the actor's samples."""
+        if self._samples_ms.pop(actor, None) is not None:
+            self._on_change()
+
+    def shortest_ms(self) -> dict[str, float]:
+        """Return each actor's shortest recent round trip. Any thread may call this."""
+        return {actor: min(samples) for actor, samples in self._samples_ms.copy().items()}
+
+
+async def watch(connection: Watched, measured: Callable[[float], None]) -> None:
+    """Ping until the connection closes, and report each round trip in milliseconds.
+
+    A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
+    """
+    pauses = (MEASURING.delay(taken, machine.here.random()) for taken in count())
+    while connection.is_open:
+        await asyncio.sleep(next(pauses))
+        try:
+            measured(1000 * await connection.ping(limits.MISSED_SECONDS))
+        except Error:  # includes `Overloaded`: requests pile up on a silent peer
+            if connection.waiting:
+                connection.abort(f"the actor did not respond to a ping within {limits.MISSED_SECONDS:g} s")

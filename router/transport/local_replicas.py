@@ -1,0 +1,84 @@
+"""Find replicas whose files are on this node, so that a client can read them in its own process."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.service.rpc import Call
+from raylite.actors.service.service import node_directory
+from raylite.policies import limits
+from raylite.policies.catalogue import Placement
+from raylite.policies.lru import SqlCache
+from raylite.policies.system import Settings, copy_directory
+from raylite.router.query.ports import Route
+from raylite.router.transport.read_reports import ReadReporter
+from raylite.router.transport.routing_table import RoutingTableWatcher
+
+_REMEMBERED_DATABASES: Final = 1024
+"""Only databases with dedicated actors count. `NearCopy.close_dead` closes the file of one that was evicted."""
+
+
+@dataclass(slots=True)
+class _Found:
+    """The result of a search. A miss holds until `until`. `called_at` is when a read last went to the actor."""
+
+    actor: str
+    copy: NearCopy | None
+    until: float
+    called_at: float
+
+
+class LocalReplicas:
+    """Open replica files by database id, not by name: a deleted database's name can be reused."""
+
+    def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str, call: Call) -> None:
+        self._settings, self._routing, self._region = settings, routing, region
+        self._copies: SqlCache[_Found] = SqlCache(_REMEMBERED_DATABASES)
+        self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._reporter = ReadReporter(call)
+
+    def get(self, route: Route) -> NearCopy | None:
+        """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
+
+        In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
+        None, which sends one read to the actor.
+        """
+        if route.is_hosted:
+            return None
+        actor, now, found = route.nearest[0], boottime(), self._copies.get(route.database_id)
+        if found is not None and now - found.called_at > self._idle_seconds:
+            found.called_at = now
+            return None
+        if found is not None and found.actor == actor:
+            if found.copy is not None and found.copy.lives:
+                if found.copy not in self._reporter.watched:
+                    self._reporter.watch(found.copy, actor, route.database_id)
+                return found.copy
+            if now < found.until:
+                return None
+        copy, called_at = self._find(route.database_id, actor), found.called_at if found else now
+        self._copies.put(route.database_id, _Found(actor, copy, now + limits.NEAR_SECONDS, called_at))
+        if copy is not None:
+            self._reporter.watch(copy, actor, route.database_id)
+        return copy
+
+    def _find(self, database_id: str, actor: str) -> NearCopy | None:
+        """Open the replica if it is in this region and its directory is on this node."""
+        settings, entry = self._settings, self._routing.known(database_id)
+        if entry is None or Placement(actor, self._region) not in entry.replicas:
+            return None
+        directory = copy_directory(database_id, f"replica-{self._region}")
+        return NearCopy.find(node_directory(settings.data_dir, settings.virtual) / directory, settings.config)
+
+    async def close(self) -> None:
+        """Report the last reads, and close all replica files."""
+        await self._reporter.close()
+        with contextlib.suppress(KeyError):
+            while True:
+                if (copy := self._copies.popitem()[1].copy) is not None:
+                    copy.close()

@@ -1,0 +1,63 @@
+"""Reports a client's in-process reads to the replicas, which add them to their statistics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.service.rpc import Call
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.read_counts import REPORT_SECONDS
+
+
+class ReadReporter:
+    """Sends at most one report per replica in `REPORT_SECONDS`. Without reads it has no task and no timer.
+
+    A report is never repeated, so a failed one loses its counts and cannot double them.
+
+    Attributes:
+        watched: The files that are being read, each with its replica and database id.
+    """
+
+    def __init__(self, call: Call) -> None:
+        self._call, self._loop = call, asyncio.get_running_loop()
+        self.watched: dict[NearCopy, tuple[str, str]] = {}
+        self._tasks: dict[NearCopy, asyncio.Task[None]] = {}
+        self._closing = asyncio.Event()
+
+    def watch(self, copy: NearCopy, actor: str, database_id: str) -> None:
+        """Report the reads of this file until they stop. Any thread may call this."""
+        self.watched[copy] = actor, database_id
+        with contextlib.suppress(RuntimeError):  # the event loop has closed
+            self._loop.call_soon_threadsafe(self._start, copy)
+
+    def _start(self, copy: NearCopy) -> None:
+        if copy in self.watched and copy not in self._tasks and not self._closing.is_set():
+            self._tasks[copy] = self._loop.create_task(self._report_while_read(copy))
+
+    async def _report_while_read(self, copy: NearCopy) -> None:
+        try:
+            while not self._closing.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(REPORT_SECONDS):
+                        await self._closing.wait()
+                if not await self._report(copy):
+                    return
+        finally:
+            del self._tasks[copy], self.watched[copy]
+
+    async def _report(self, copy: NearCopy) -> bool:
+        """Send the counts of a file. Return whether there were any."""
+        (actor, database_id), counts = self.watched[copy], copy.counter.take()
+        if counts.queries:
+            with contextlib.suppress(Error):
+                await self._call(actor, "count_reads", database_id, counts, seconds=limits.CLOSE_SECONDS)
+        return counts.queries > 0
+
+    async def close(self) -> None:
+        """Send the last reports, so that the reads of a short program count too."""
+        self._closing.set()
+        last = [self._report(copy) for copy in [*self.watched]]
+        await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)

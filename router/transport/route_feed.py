@@ -1,0 +1,82 @@
+"""A client's subscription at the routing actor: one long poll, and batched changes to the set of names."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import Final
+
+from raylite.actors.routing.routing import Routing
+from raylite.actors.service.rpc import Call, remote
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.routes import RouteChanges
+from raylite.policies.system import ROUTING
+
+SUBSCRIBE_SECONDS: Final = 0.05
+"""Time for which new names are collected, so that subscribing does not compete with a database's first query."""
+BUSY_POLL_SECONDS: Final = 0.02
+"""Pause between polls, which lets a burst of changes travel in one response."""
+
+
+class RouteFeed:
+    """Delivers the changes to the databases in `names`, a live view, to `apply`.
+
+    Attributes:
+        follows: Whether the last poll succeeded.
+    """
+
+    def __init__(self, call: Call, names: Collection[str], apply: Callable[[RouteChanges], None]) -> None:
+        self._call, self._names, self._apply = call, names, apply
+        self._subscription, self._version, self._sequence = "", 0, 0
+        self._unsent: dict[str, None] = {}
+        self._is_due = asyncio.Event()
+        self.follows = False
+
+    def changed(self, name: str) -> None:
+        """Note that a name was added to `names` or removed from it."""
+        if self._subscription:  # otherwise all names are sent once there is one
+            self._unsent[name] = None
+            self._is_due.set()
+            if len(self._unsent) > 2 * len(
+                self._names
+            ):  # the routing actor is down: start again when it is back
+                self._subscription, self._unsent = "", {}
+
+    async def poll(self) -> None:
+        """Receive changes until cancelled."""
+        while True:
+            routing = remote(Routing, self._call, ROUTING, limits.WATCH_SECONDS + limits.CALL_SECONDS)
+            try:
+                changes = await routing.watch(self._subscription, self._version)
+            except Error:
+                self.follows = False
+                await asyncio.sleep(limits.RETRY_SECONDS)
+                continue
+            if changes.subscription != self._subscription:
+                self._subscription, self._unsent = changes.subscription, dict.fromkeys(self._names)
+                self._is_due.set()
+            self._version, self.follows = changes.version, True
+            self._apply(changes)
+            await asyncio.sleep(BUSY_POLL_SECONDS)
+
+    async def subscribe(self) -> None:
+        """Send the changes to `names` until cancelled."""
+        while True:
+            await self._is_due.wait()
+            await asyncio.sleep(SUBSCRIBE_SECONDS)
+            self._is_due.clear()
+            batch, self._unsent = self._unsent, {}
+            if not batch:
+                continue
+            add = [name for name in batch if name in self._names]
+            remove = [name for name in batch if name not in self._names]
+            self._sequence += 1
+            try:
+                await remote(Routing, self._call, ROUTING).subscribe(
+                    self._subscription, self._sequence, add, remove
+                )
+            except Error:
+                for name in batch:
+                    self.changed(name)
+                await asyncio.sleep(limits.RETRY_SECONDS)

@@ -1,0 +1,393 @@
+"""The routes of the databases that a client uses.
+
+Routes have two sources, whose responses have no common order. The registry is always current, and gives the first
+route. The routing actor sends changes, but may be behind. A change that contradicts a recent response of the registry
+is therefore *disputed*: it is not applied, and the registry is asked again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import warnings
+from collections import OrderedDict, deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final, cast
+
+import cloudpickle
+
+from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.replica.in_process import NearCopy
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, Placement, RouteEntry
+from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
+from raylite.policies.freshness import Health
+from raylite.policies.routes import CLIENT_ROUTES, RouteChanges, copies_of
+from raylite.policies.routing import Nearest, RoutingPolicy
+from raylite.policies.system import REGISTRY, Settings
+from raylite.router.transport.lookup_budget import LookupBudget
+from raylite.router.transport.route_feed import RouteFeed
+
+PUBLICATION_SECONDS: Final = 2.0
+"""Time after a response of the registry in which older changes may still arrive, even after one that agrees."""
+DISPUTE_SECONDS: Final = 0.25
+"""Time that the routing actor has to catch up before the registry is asked to settle a dispute."""
+RECHECK_SECONDS: Final = 1.0
+"""The shortest time between two lookups of a database that keeps failing."""
+LOOKUPS_IN_FLIGHT: Final = 32
+"""Calls of `Registry.wake` that one client makes at a time."""
+
+
+class RouteRecord:
+    """What a client knows about one name. Other threads may read `route` and `health`, and set `is_used`.
+
+    Attributes:
+        route: The route in use, or None if the database must be looked up.
+        health: The health of the route's copies by actor name. It is replaced, never changed.
+        is_used: Whether the route was ranked or looked up since it last came up for eviction.
+        is_disputed: Whether `route` is waiting to be checked with the registry.
+        published: The last route from the routing actor. `publications` counts these.
+        is_confirmed: Whether the routing actor has agreed with the registry's last response.
+        answered_at: The time of that response.
+        lookup: The call of `Registry.wake` in flight.
+        rechecked: The primary whose failure caused the last lookup, until the database responds.
+        recheck_at: The earliest time for another such lookup.
+        retry_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
+        changed: Completes at the next change of `route`, or when a lookup succeeds.
+    """
+
+    route: RouteEntry | None = None
+    health: Mapping[str, Health] = {}
+    is_used = is_disputed = False
+    published: RouteEntry | None = None
+    publications = 0
+    is_confirmed = True
+    answered_at = recheck_at = retry_at = -math.inf
+    lookup: asyncio.Task[RouteEntry] | None = None
+    rechecked: Placement | None = None
+    changed: asyncio.Future[None] | None = None
+
+
+class RoutingTableWatcher:
+    """Follows the routes of the `CLIENT_ROUTES` databases that one event loop has used most recently.
+
+    Attributes:
+        records: The records by database name. Any thread may look one up.
+        policy: The routing policy.
+        silent_hosts: The hosts that do not respond to the routing actor.
+        listeners: Called with a name after its record has changed, and with None after a change that affects all.
+    """
+
+    def __init__(self, settings: Settings, around: RaySurroundings) -> None:
+        self._settings, self._around, self._loop = settings, around, asyncio.get_running_loop()
+        self.records: dict[str, RouteRecord] = {}
+        self.policy: RoutingPolicy = Nearest(settings.regions)
+        self.silent_hosts: frozenset[str] = frozenset()
+        self.listeners: list[Callable[[str | None], None]] = []
+        self._pickled = b""
+        self._by_id: dict[str, RouteRecord] = {}
+        self._recent: deque[str] = deque()
+        self._aging: deque[str] = deque()
+        self._disputes: OrderedDict[str, float] = OrderedDict()
+        self._has_disputes = asyncio.Event()
+        self._budget, self._room = LookupBudget(), asyncio.Semaphore(LOOKUPS_IN_FLIGHT)
+        self._swept_at = -math.inf
+        self._feed = RouteFeed(self._call, self.records.keys(), self._apply)
+        self._tasks: dict[asyncio.Task[Any], None] = {
+            self._loop.create_task(work): None
+            for work in (self._feed.poll(), self._feed.subscribe(), self._settle_disputes())
+        }
+
+    @property
+    def follows(self) -> bool:
+        """Whether the last poll of the routing actor succeeded."""
+        return self._feed.follows
+
+    def known(self, name: str) -> RouteEntry | None:
+        """Return the cached route for a database id or name. Return None if there is none, or if it is disputed."""
+        record = self._by_id.get(name) or self.records.get(name)
+        return None if record is None or record.is_disputed else record.route
+
+    def remember(self, entry: DatabaseEntry) -> None:
+        """Use an entry that the registry has just returned, which saves the first query a lookup."""
+        self._accept(entry.name, self._record(entry.name), _route_of(entry))
+
+    async def entry(self, name: str) -> RouteEntry:
+        """Return a database's route. Without one, ask the registry to wake the database.
+
+        Raises:
+            DatabaseNotFound: The database does not exist.
+            Unreachable: Neither the registry nor the routing actor gave a route.
+        """
+        record = self._record(name)
+        if record.route is not None and not self.follows:  # changes are being missed
+            is_old = self._loop.time() - record.answered_at > RECHECK_SECONDS
+            if is_old and (lookup := self._recheck(name, record)) is not None:
+                await asyncio.wait([lookup], timeout=limits.ROUTING_SECONDS)
+        route = record.route or await self._first_route(name, record)
+        self._remember_hosts(route)
+        return route
+
+    async def await_change(self, name: str, seconds: float, *, had_route: bool) -> None:
+        """Look up a database that did not respond, within the budget. Wait at most `seconds` for its next route."""
+        record, now = self._record(name), self._loop.time()
+        if record.route is None and had_route and now >= record.retry_at:
+            record.retry_at = now + RECHECK_SECONDS  # the route has just been withdrawn, so `entry` wakes it
+            return
+        self._recheck(name, record)
+        await asyncio.wait([self._next_change(record)], timeout=seconds)
+
+    def responded(self, name: str) -> None:
+        """Note that a database has responded, so that its next failure causes a lookup at once."""
+        record = self.records.get(name)
+        if record is not None and record.rechecked is not None:
+            self._budget.refund(record.rechecked)
+            record.rechecked, record.recheck_at = None, -math.inf
+
+    async def report_silent(self, name: str) -> None:
+        """Report a primary that does not respond, unless its process has just been reported. Never raise."""
+        record = self._record(name)
+        if record.route is None or self._budget.may_report(record.route.primary, self._loop.time()):
+            await asyncio.wait([self._look_up(name, record)])  # the database may be hibernating
+            await self._around.report_missing(name)
+
+    async def close(self) -> None:
+        """Stop polling, and cancel all lookups."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        return await self._around.call(actor, method, *arguments, seconds=seconds)
+
+    # Records
+
+    def _record(self, name: str) -> RouteRecord:
+        record = self.records.get(name)
+        if record is None:
+            self._make_room()
+            record = self.records[name] = RouteRecord()
+            self._recent.append(name)
+            self._feed.changed(name)
+        record.is_used = True
+        return record
+
+    def _make_room(self) -> None:
+        """Evict a record that was not used while it was in the older half. This approximates LRU."""
+        while True:
+            while len(self._recent) >= CLIENT_ROUTES // 2:
+                self._aging.append(name := self._recent.popleft())
+                self.records[name].is_used = False
+                self._notify(name)  # the next query ranks the route again, and so marks it as used
+            if len(self.records) < CLIENT_ROUTES:
+                return
+            record = self.records[name := self._aging.popleft()]
+            if record.is_used:
+                self._recent.append(name)
+                continue
+            self._install(name, record, None)
+            del self.records[name]
+            self._disputes.pop(name, None)
+            self._feed.changed(name)
+
+    def _install(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+        if route != record.route:
+            if record.route is not None and self._by_id.get(record.route.database_id) is record:
+                del self._by_id[record.route.database_id]
+            record.route = route
+            if route is not None:
+                self._by_id[route.database_id] = record
+                self._remember_hosts(route)
+            _wake_waiters(record)
+        self._notify(name)
+
+    def _remember_hosts(self, route: RouteEntry) -> None:
+        for copy in copies_of(route):
+            self._around.locations.remember(copy.actor, copy.host)
+
+    def _notify(self, name: str | None) -> None:
+        for listener in self.listeners:
+            listener(name)
+
+    def _next_change(self, record: RouteRecord) -> asyncio.Future[None]:
+        if record.changed is None:
+            record.changed = self._loop.create_future()
+        return record.changed
+
+    # The registry
+
+    async def _first_route(self, name: str, record: RouteRecord) -> RouteEntry:
+        """Return the route from the registry, or from the routing actor if that has it sooner."""
+        lookup = self._look_up(name, record)
+        while record.route is None and not lookup.done():
+            either: list[asyncio.Future[Any]] = [lookup, self._next_change(record)]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if record.route is not None:
+            return record.route
+        if lookup.cancelled():
+            raise Unreachable(f"database {name!r}", "the client shut down before the database was found")
+        if isinstance(lookup.exception(), Unavailable) and not record.publications:
+            await asyncio.wait([self._next_change(record)], timeout=limits.ROUTING_SECONDS)
+        return record.route or lookup.result()
+
+    def _recheck(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
+        """Start a lookup of a route that may be stale, if the budget allows it."""
+        route, now = record.route, self._loop.time()
+        if route is None or record.lookup is not None or now < record.recheck_at:
+            return None
+        if not self._budget.take(route.primary, now):
+            return None
+        record.rechecked, record.recheck_at = route.primary, now + RECHECK_SECONDS
+        return self._look_up(name, record)
+
+    def _look_up(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
+        """Return the lookup that all queries of a database share. It outlives a query that gives up."""
+
+        def ended(task: asyncio.Task[RouteEntry]) -> None:
+            del self._tasks[task]
+            if not task.cancelled():
+                task.exception()  # every waiter may have left
+
+        if record.lookup is None:
+            record.lookup = self._loop.create_task(self._wake(name, record))
+            self._tasks[record.lookup] = None
+            record.lookup.add_done_callback(ended)
+        return record.lookup
+
+    async def _wake(self, name: str, record: RouteRecord) -> RouteEntry:
+        try:
+            async with asyncio.timeout(2 * limits.CALL_SECONDS), self._room:
+                entry: DatabaseEntry = await self._call(REGISTRY, "wake", name)
+        except TimeoutError:
+            raise Unreachable(
+                "the registry", "timed out waiting for the lookups of other databases"
+            ) from None
+        except DatabaseNotFound:
+            self._accept(name, record, None)
+            raise
+        except Unavailable:
+            is_useless = record.route is None or record.rechecked is not None
+            if is_useless and record.published is not None and self.records.get(name) is record:
+                self._install(name, record, record.published)
+            raise
+        finally:
+            record.lookup = None
+        self._accept(name, record, entry.route)
+        _wake_waiters(record)  # a database that has woken in the same place has the same route
+        return entry.route
+
+    def _accept(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+        """Install a response of the registry."""
+        if self.records.get(name) is not record:  # it was evicted during the call
+            return
+        record.answered_at = self._loop.time()
+        record.is_confirmed = record.publications > 0 and record.published == route
+        record.is_disputed = False
+        if record.publications and not record.is_confirmed:  # the response may be the older of the two
+            self._check_later(name)
+        self._install(name, record, route)
+
+    # The routing actor
+
+    def _apply(self, changes: RouteChanges) -> None:
+        if changes.policy is not None and changes.policy != self._pickled:
+            self._pickled = changes.policy
+            self.policy = _unpickled(changes.policy) or Nearest(self._settings.regions)
+            self._notify(None)
+        if changes.silent_hosts != self.silent_hosts:
+            self.silent_hosts = changes.silent_hosts
+            self._notify(None)
+        now = self._loop.time()
+        for name, route in changes.routes.items():
+            if (record := self.records.get(name)) is None:
+                continue
+            actors = [copy.actor for copy in copies_of(route)] if route else []
+            record.health = {actor: changes.health[actor] for actor in actors if actor in changes.health}
+            record.published, record.publications = route, record.publications + 1
+            record.is_disputed = _may_be_stale(route, record, now)
+            if record.is_disputed:
+                self._check_later(name)
+                self._notify(name)
+            else:
+                record.is_confirmed = True
+                self._disputes.pop(name, None)
+                self._install(name, record, route)
+        if now - self._swept_at >= limits.NEAR_SECONDS:
+            self._swept_at = now
+            NearCopy.close_dead()
+
+    def _check_later(self, name: str) -> None:
+        self._disputes.setdefault(name, self._loop.time() + DISPUTE_SECONDS)
+        self._has_disputes.set()
+
+    async def _settle_disputes(self) -> None:
+        """Ask the registry about one database at a time, without waking it."""
+        while True:
+            if not self._disputes:
+                self._has_disputes.clear()
+                await self._has_disputes.wait()
+                continue
+            name, due = next(iter(self._disputes.items()))
+            await asyncio.sleep(due - self._loop.time())
+            if self._disputes.get(name) == due:
+                del self._disputes[name]
+                await self._settle(name, self.records[name])
+
+    async def _settle(self, name: str, record: RouteRecord) -> None:
+        before, route = (record.answered_at, record.publications), None
+        try:
+            with contextlib.suppress(DatabaseNotFound):
+                entry: DatabaseEntry = await self._call(REGISTRY, "lookup", name)
+                route = _route_of(entry) if entry.name == name else None
+        except Error:  # keep using the registry's last response
+            record.is_disputed = False
+            if self.records.get(name) is record:
+                self._check_later(name)
+            await asyncio.sleep(RECHECK_SECONDS)
+            return
+        if before == (record.answered_at, record.publications):  # otherwise the newer event has decided
+            self._accept(name, record, route)
+            self._disputes.pop(name, None)
+
+
+def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
+    """Return whether a route from the routing actor may be older than the one that came from the registry."""
+    route = record.route
+    if route is None or published == route:
+        return False
+    if not record.is_confirmed:
+        return True
+    if published and (published.database_id, published.primary) == (route.database_id, route.primary):
+        return False  # a later change of the replicas
+    return now - record.answered_at < PUBLICATION_SECONDS
+
+
+def _route_of(entry: DatabaseEntry) -> RouteEntry | None:
+    return None if entry.asleep or entry.members is None else entry.route
+
+
+def _wake_waiters(record: RouteRecord) -> None:
+    if record.changed is not None:
+        record.changed.set_result(None)
+        record.changed = None
+
+
+def _unpickled(policy: bytes) -> RoutingPolicy | None:
+    """Load a custom policy. Return None if there is none, or with a warning if it cannot be loaded.
+
+    Unpickling is safe here: the policy comes from a driver of this cluster, which can already run any Ray task.
+    """
+    if not policy:
+        return None
+    try:
+        return cast(RoutingPolicy, cloudpickle.loads(policy))
+    except Exception as error:  # noqa: BLE001 - whatever its own code raises
+        reason = (
+            f"The custom routing policy cannot be loaded in this process: {error!r}. Queries use the nearest replica "
+            "instead. Install the modules that the policy needs on this machine."
+        )
+        warnings.warn(reason, RuntimeWarning, stacklevel=2)
+        return None

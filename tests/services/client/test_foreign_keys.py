@@ -1,0 +1,206 @@
+"""Foreign key PRAGMAs on every path, compared with plain SQLite."""
+
+from contextlib import closing
+
+import apsw
+import pytest
+
+from raylite import dbapi
+from raylite.actors.sqlite.sql_text import statements
+from raylite.policies.errors import ConstraintError, NotAllowed
+from raylite.router.cli import migrations
+from raylite.router.execution.background import background
+
+SHOP = """CREATE TABLE users (id INTEGER PRIMARY KEY);
+CREATE TABLE orders (user REFERENCES users (id) ON DELETE CASCADE);
+INSERT INTO users VALUES (1), (2), (3); INSERT INTO orders VALUES (1), (2), (3);"""
+REBUILD = """CREATE TABLE new_users (id INTEGER PRIMARY KEY, name); INSERT INTO new_users (id) SELECT id FROM users;
+DROP TABLE users; ALTER TABLE new_users RENAME TO users;"""
+OFF, ON = "PRAGMA foreign_keys = OFF;", "PRAGMA foreign_keys = ON;"
+DEFER, UNDEFER = "PRAGMA defer_foreign_keys = ON;", "PRAGMA defer_foreign_keys = OFF;"
+ORPHAN = "INSERT INTO orders VALUES (9);"
+DELETE = "DELETE FROM users WHERE id = (SELECT min(id) FROM users);"
+ORDERS = "SELECT user FROM orders ORDER BY user"
+FILES = ["import", "migration"]
+PATHS = [*FILES, "exec", "executescript", "execute", "transaction", "transaction batch"]
+
+
+@pytest.fixture
+def run(database, served, tmp_path):
+    database.exec(SHOP)
+
+    def run(path, script):
+        file = tmp_path / f"{len(list(tmp_path.iterdir())):04}_step.sql"
+        file.write_text(script)
+        if path == "import":
+            database.import_file(file)
+        elif path == "migration":
+            background.run(migrate(), 30)
+        elif path == "exec":
+            database.exec(script)
+        elif path == "transaction":
+            with database.transaction() as tx:
+                for sql in statements(script):
+                    tx.prepare(sql).run()
+        elif path == "transaction batch":
+            with database.transaction() as tx:
+                tx.batch(map(tx.prepare, statements(script)))
+        elif path == "executescript":
+            dbapi.connect(database).executescript(script)
+        else:
+            connection = dbapi.connect(database, autocommit=True)
+            for sql in statements(script):
+                connection.execute(sql)
+
+    async def migrate():
+        await migrations.apply(served.drivers[-1].database(), migrations.files(tmp_path)[-1])
+
+    return run
+
+
+def orders(database):
+    return [user for (user,) in database.prepare(ORDERS).raw()]
+
+
+def orders_in_sqlite(script):
+    with closing(apsw.Connection(":memory:")) as plain:
+        plain.execute(ON + SHOP + script).fetchall()
+        return [user for (user,) in plain.execute(ORDERS)]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_every_spelling_of_off_keeps_child_rows(database, run, path):
+    for off in (
+        OFF,
+        "\ufeffpragma/**/\"MAIN\" . [Foreign_Keys] ( 'no' ) ;",
+        "PRAGMA `foreign_keys` == +00;",
+        "PRAGMA foreign_keys = -1;",
+        "PRAGMA foreign_keys = '';",
+        "PRAGMA foreign_keys = disabled;",
+        f"EXPLAIN {OFF}",
+        "-- licence\n" * 500 + f"SELECT 1; {DEFER} {OFF}",
+    ):
+        run(path, off + REBUILD)
+        assert orders(database) == orders_in_sqlite(off + REBUILD) == [1, 2, 3], off
+    with pytest.raises(ConstraintError):
+        database.exec(ORPHAN)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_cascades_run_after_keys_are_switched_on_again(database, run, path):
+    script = OFF + REBUILD + DELETE + "PRAGMA foreign_keys(0x2);" + DELETE
+    run(path, script)
+    assert orders(database) == orders_in_sqlite(script) == [1, 3]
+
+
+@pytest.mark.parametrize("path", [*FILES, "executescript"])
+@pytest.mark.parametrize(
+    "script",
+    [
+        DELETE + OFF + REBUILD + ON + DELETE,
+        f"{OFF} BEGIN; {OFF} {REBUILD} {ON} {DELETE} COMMIT; {ON} {DELETE}",
+        OFF + ORPHAN + ON + DELETE,
+        f"BEGIN; {DEFER} {ORPHAN} INSERT INTO users VALUES (9); COMMIT; {OFF} {DELETE}",
+    ],
+)
+def test_pragma_takes_effect_at_its_position(database, run, path, script):
+    run(path, script)
+    assert orders(database) == orders_in_sqlite(script)
+
+
+@pytest.mark.parametrize("path", FILES)
+def test_file_cannot_hide_an_orphan(database, run, path):
+    for script in (
+        ORPHAN,
+        ORPHAN + UNDEFER,
+        DEFER + ORPHAN + UNDEFER + DEFER,
+        ORPHAN + OFF,
+        OFF + ON + ORPHAN,
+        ORPHAN + UNDEFER + "ALTER TABLE orders RENAME TO old_orders;",
+        f"{OFF} INSERT INTO orders VALUES (8); {ON} {ORPHAN} DELETE FROM orders WHERE user = 8;",
+    ):
+        with pytest.raises(apsw.ConstraintError):
+            orders_in_sqlite(script)
+        with pytest.raises(ConstraintError, match="orders' has no parent in 'users'"):
+            run(path, script)
+        assert orders(database) == [1, 2, 3]
+
+
+def test_deferred_rebuild_must_keep_every_parent(database, run):
+    database.exec(
+        "DROP TABLE orders; CREATE TABLE orders (user REFERENCES users); INSERT INTO orders VALUES (1)"
+    )
+    run("migration", DEFER + REBUILD + UNDEFER)
+    run("migration", REBUILD + OFF)
+    for end in (UNDEFER, OFF):
+        with pytest.raises(ConstraintError):
+            run("migration", DEFER + REBUILD.replace("FROM users", "FROM users WHERE id > 1") + end)
+
+
+def test_old_orphan_in_an_unrelated_table_does_not_block_an_import(database, run):
+    database.exec(
+        f"{OFF} CREATE TABLE tree (id PRIMARY KEY, up REFERENCES tree); INSERT INTO tree VALUES (1, 7)"
+    )
+    run("import", ORPHAN + "INSERT INTO users VALUES (9);")
+    assert orders(database) == [1, 2, 3, 9]
+
+
+@pytest.mark.parametrize("path", FILES)
+@pytest.mark.parametrize("end", ["COMMIT;", f"{ON} COMMIT;"])
+def test_off_after_begin_keeps_child_rows_but_commits_no_orphan(database, run, path, end):
+    for orphaning in (DELETE, ORPHAN):
+        with pytest.raises(ConstraintError):
+            run(path, f"BEGIN; {OFF} {orphaning} {end}")
+    run(path, f"BEGIN; {DELETE} {OFF} {REBUILD} {end} {DELETE}")
+    assert orders(database) == [3]
+
+
+@pytest.mark.parametrize("path", FILES)
+@pytest.mark.parametrize(
+    "rest",
+    [
+        REBUILD,
+        REBUILD + REBUILD.replace("DROP TABLE users;", "DROP TABLE IF EXISTS USERS; BEGIN;") + "COMMIT;",
+        f"BEGIN; {REBUILD} COMMIT;",
+        "EXPLAIN DROP TABLE users;",
+    ],
+)
+def test_rebuild_after_keys_are_switched_on_again_keeps_child_rows(database, run, path, rest):
+    """Drizzle switches keys on after the first of several rebuilds."""
+    run(path, OFF + ON + rest + DELETE)
+    assert orders(database) == [2, 3]
+
+
+def test_only_the_drop_runs_without_foreign_keys(database, run):
+    other = "CREATE TABLE a (id PRIMARY KEY); CREATE TABLE b (id REFERENCES a);"
+    run("migration", f"{OFF} {ON} {other} DROP TABLE a; {DELETE} {DELETE} DROP TABLE b;")
+    assert orders(database) == [3]
+    with pytest.raises(ConstraintError, match="orders' has no parent in 'users'"):
+        run("migration", f"{OFF} {ON} DROP TABLE users;")
+    run("migration", "DROP TABLE users;")
+    assert orders(database) == []
+
+
+@pytest.mark.parametrize("path", ["transaction", "transaction batch"])
+def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
+    script = DELETE + OFF + REBUILD
+    with pytest.raises(NotAllowed, match="foreign_keys=OFF"):
+        run(path, script)
+    assert orders(database) == [1, 2, 3]
+
+
+def test_failed_query_leaves_keys_on(database, run):
+    with database.transaction() as tx:
+        with pytest.raises(NotAllowed):
+            tx.prepare(OFF + OFF).run()
+        with pytest.raises(NotAllowed):
+            tx.batch([tx.prepare(OFF), tx.prepare("BEGIN")])
+        tx.prepare(DELETE).run()
+    connection = dbapi.connect(database, autocommit=True)
+    for sql in (OFF + OFF, OFF + "VACUUM", "PRAGMA foreign_keys(OFF", "PRAGMA foreign_keys = OFF)"):
+        with pytest.raises(dbapi.Error):
+            connection.execute(sql)
+    with pytest.raises(dbapi.NotSupportedError, match="no effect in a batch"):
+        connection.batch((sql, ()) for sql in statements(OFF + REBUILD))
+    connection.execute(DELETE)
+    assert orders(database) == [3]

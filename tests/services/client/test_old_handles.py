@@ -1,0 +1,58 @@
+"""A handle of a deleted database never reaches a later database with the same name."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+import raylite
+from raylite.router.client.catalogue import registry_actor
+from raylite.router.client.database import Desk
+from raylite.router.execution.background import background
+
+
+@pytest.fixture(scope="module")
+def old():
+    with raylite.local():
+        old = raylite.connect("shop", create=True)
+        session = old.with_session()
+        session.execute("CREATE TABLE t (n)")
+        database_id = old.info().database_id
+        raylite.delete_database("shop")
+        raylite.connect("shop", create=True).exec("CREATE TABLE t (n)")
+        yield old, database_id, session.bookmark
+
+
+CALLS = {
+    "describe": lambda db, _: db.info(),
+    "set_placement": lambda db, _: db.set_placement("dedicated"),
+    "moment": lambda db, _: db.at(datetime.now(UTC)),
+    "restore": lambda db, bookmark: db.restore(bookmark),
+    "fork": lambda db, _: db.fork("copy"),
+    "verify": lambda db, _: db.verify(),
+    "span": lambda db, _: db.span(),
+}
+
+
+@pytest.mark.parametrize("method", [name for name in vars(Desk) if not name.startswith("_")])
+def test_administrative_call_compares_the_id(old, method):
+    db, _, bookmark = old
+    with pytest.raises(raylite.DatabaseNotFound, match="shop"):
+        CALLS[method](db, bookmark)
+    assert raylite.connect("shop").info().placement == "auto"
+
+
+def test_change_of_replication_compares_the_id(old):
+    _, database_id, _ = old
+    with pytest.raises(raylite.DatabaseNotFound):
+        background.run(registry_actor().replicate("shop", "disabled", database_id))
+    assert background.run(registry_actor().lookup("shop")).replication == "auto"
+
+
+def test_import_and_export_compare_the_id(old, tmp_path):
+    db, _, _ = old
+    (tmp_path / "in.sql").write_text("INSERT INTO t VALUES (1);")
+    with pytest.raises(raylite.DatabaseNotFound):
+        db.import_file(tmp_path / "in.sql")
+    with pytest.raises(raylite.DatabaseNotFound):
+        db.export(tmp_path / "out.sql")
+    assert raylite.connect("shop").execute("SELECT * FROM t").rows == []

@@ -1,0 +1,125 @@
+"""Clients avoid copies that are dead or far behind, and the routing actor polls hosts instead of guests."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
+
+from raylite.actors.routing.health import HealthWatch
+from raylite.policies import limits
+from raylite.policies.freshness import Trail
+
+PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
+
+
+async def serving(world: World, primary: str, replica: str) -> None:
+    await world.add(database("shop", primary, replica))
+    await world.nearest("shop")
+    await asyncio.sleep(3)
+    assert await world.nearest("shop") == REPLICA
+
+
+@pytest.mark.parametrize("primary", ["", HOST])
+@pytest.mark.parametrize("replica", ["", HOST, OTHER_HOST])
+def test_replica_that_stops_following_loses_its_clients_until_it_catches_up(
+    primary: str, replica: str
+) -> None:
+    async def case(world: World) -> None:
+        await serving(world, primary, replica)
+        world.positions[PRIMARY] = "0002"
+        await asyncio.sleep(4)
+        assert await world.nearest("shop") == REPLICA
+        await asyncio.sleep(5)
+        assert await world.nearest("shop") == PRIMARY
+        world.positions[REPLICA] = "0002"
+        await asyncio.sleep(2.5)
+        assert await world.nearest("shop") == REPLICA
+
+    in_world(case)
+
+
+def test_silent_dedicated_replica_is_avoided_and_reported() -> None:
+    async def case(world: World) -> None:
+        await serving(world, "", "")
+        world.down |= {REPLICA}
+        await asyncio.sleep(limits.HEALTH_SECONDS)
+        assert (await world.nearest("shop"), world.calls["report_lost"]) == (PRIMARY, 0)
+        await asyncio.sleep(limits.HEALTH_SECONDS * (limits.HEALTH_SILENCES - 1))
+        assert world.calls["report_lost"] == 1
+        world.down.clear()
+        await asyncio.sleep(limits.HEALTH_SECONDS)
+        assert await world.nearest("shop") == REPLICA
+
+    in_world(case)
+
+
+def test_silent_primary_is_not_reported_and_its_replica_keeps_serving() -> None:
+    async def case(world: World) -> None:
+        await serving(world, "", "")
+        world.down.add(PRIMARY)
+        await asyncio.sleep(60)
+        assert (await world.nearest("shop"), world.calls["report_lost"]) == (REPLICA, 0)
+
+    in_world(case)
+
+
+def test_silent_host_costs_no_update_per_guest_and_no_report() -> None:
+    async def case(world: World) -> None:
+        await serving(world, HOST, OTHER_HOST)
+        sent = world.routes_sent
+        world.down.add(OTHER_HOST)
+        await asyncio.sleep(20)
+        assert await world.nearest("shop") == PRIMARY
+        world.down.clear()
+        await asyncio.sleep(2.5)
+        assert await world.nearest("shop") == REPLICA
+        assert (world.routes_sent, world.calls["report_lost"]) == (sent, 0)
+
+    in_world(case)
+
+
+def test_hosted_replica_gets_reads_only_once_it_serves() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("shop", HOST, OTHER_HOST))
+        world.positions[REPLICA] = ""
+        assert await world.nearest("shop") == PRIMARY
+        await asyncio.sleep(0.2)
+        assert await world.nearest("shop") == PRIMARY
+        world.positions[REPLICA] = "0001"
+        await asyncio.sleep(0.3)
+        assert await world.nearest("shop") == REPLICA
+
+    in_world(case)
+
+
+def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def case(world: World) -> None:
+        await world.add(*(database(f"t{number}", HOST, OTHER_HOST) for number in range(200)))
+        await asyncio.sleep(10)
+        world.calls.clear()
+        evaluated: list[object] = []
+        monkeypatch.setattr(Trail, "lag_ms", lambda *arguments: evaluated.append(arguments))
+        await asyncio.sleep(5 * limits.HEALTH_SECONDS)
+        assert world.calls["bookmarks"] <= 10
+        assert (world.calls["status"], evaluated) == (0, [])
+
+    in_world(case)
+
+
+def test_forgotten_database_leaves_no_health_behind() -> None:
+    async def case(world: World) -> None:
+        await world.add(entry := database("shop", "", OTHER_HOST))
+        watch = HealthWatch(world, lambda _: None, lambda: None)
+        watch.follow(entry.route)
+        task = asyncio.create_task(watch.run())
+        await asyncio.sleep(3)
+        assert watch.health
+        watch.forget("shop")
+        await asyncio.sleep(3)
+        assert not watch.health
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    in_world(case)

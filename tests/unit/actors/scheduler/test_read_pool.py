@@ -1,0 +1,203 @@
+"""The lanes of the read pool, on a real database file."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from pathlib import Path
+
+import apsw
+import pytest
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.scheduler.read_pool import Counters, ReadPool
+from raylite.actors.scheduler.request import Request, RequestState, Transition
+from raylite.actors.scheduler.workers import Workers
+from raylite.actors.sqlite.execution import Execution
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import Error, LimitExceeded, Overloaded, Unreachable
+from raylite.policies.query import Mode, Query, Statement
+
+FAST = "SELECT a FROM t"
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
+
+
+class Read(Request):
+    """A request that counts its transitions and has a future outcome."""
+
+    def __init__(self, sql: str, seconds: float, *, only_reads: bool) -> None:
+        query = Query("shop", Mode.RUN, (Statement(sql),), "", seconds, only_reads=only_reads)
+        super().__init__(query, boottime(), seconds)
+        self.transitions = Counter[Transition]()
+        self.outcome: asyncio.Future[Execution | Error] = asyncio.get_running_loop().create_future()
+
+    def apply(self, transition: Transition) -> None:
+        super().apply(transition)
+        self.transitions[transition] += 1
+
+    async def execution(self) -> Execution:
+        outcome = await self.outcome
+        assert isinstance(outcome, Execution), outcome
+        return outcome
+
+
+class Host:
+    """The source and the sink of a pool."""
+
+    def __init__(self, path: Path, workers: Workers) -> None:
+        self.committing = self.wal_is_large = False
+        self.pool = ReadPool("shop", str(path), DEFAULT_CONFIG, workers, self, self, on_primary=True)
+
+    def submit(self, sql: str, seconds: float = 60.0, *, only_reads: bool = False) -> Read:
+        read = Read(sql, seconds, only_reads=only_reads)
+        self.pool.submit(read)
+        return read
+
+    def fill_general_lane(self) -> list[Read]:
+        return [self.submit(ENDLESS) for _ in range(limits.READ_CONNECTIONS)]
+
+    def position(self, deadline: float) -> Bookmark:
+        return origin("0123456789abcdef")
+
+    def counters(self) -> Counters:
+        return 1, 2, 3
+
+    def is_committing(self) -> bool:
+        return self.committing
+
+    def needs_wal_restart(self) -> bool:
+        return self.wal_is_large
+
+    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+        assert isinstance(request, Read)
+        request.apply(Transition.FINISH)
+        request.apply(Transition.RESPOND)
+        request.outcome.set_result(execution)
+
+    def fail(self, request: Request, error: Error) -> None:
+        assert isinstance(request, Read)
+        request.apply(Transition.FAIL)
+        request.outcome.set_result(error)
+
+    def stuck(self, error: Error) -> None:
+        raise error
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Iterator[Path]:
+    file = tmp_path / "shop.sqlite"
+    with contextlib.closing(apsw.Connection(str(file))) as connection:
+        connection.execute("PRAGMA journal_mode=WAL; CREATE TABLE t (a); INSERT INTO t VALUES (7)").fetchall()
+        yield file
+
+
+def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> None:
+    crashes: list[BaseException] = []
+
+    async def main() -> None:
+        workers = Workers("shop", crashes.append)
+        host = Host(path, workers)
+        try:
+            async with asyncio.timeout(30):
+                await case(host)
+        finally:
+            await host.pool.close()
+            await workers.stop(30)
+
+    asyncio.run(main())
+    assert not crashes
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.005)
+
+
+def test_fast_reads_pass_while_the_general_lane_is_busy(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SLOW_SECONDS", 30.0)  # on a busy machine any read can be slow
+
+    async def case(host: Host) -> None:
+        endless = host.fill_general_lane()
+        for read in [host.submit(FAST) for _ in range(10)]:
+            assert (await read.execution()).results[0].rows == [(7,)]
+        assert all(one.state is RequestState.RUNNING for one in endless)
+        assert host.pool.pins_wal
+
+    run(path, case)
+
+
+def test_slow_read_leaves_the_express_lane_and_restarts_once(path: Path) -> None:
+    async def case(host: Host) -> None:
+        host.wal_is_large = True
+        slow = host.submit(ENDLESS, 1.5)
+        await until(lambda: slow.transitions[Transition.REQUEUE])
+        assert not host.pool.pins_wal
+        host.wal_is_large = False
+        assert isinstance((await slow.execution()).error, LimitExceeded)
+        assert (slow.transitions[Transition.START], slow.transitions[Transition.REQUEUE]) == (2, 1)
+
+    run(path, case)
+
+
+def test_slow_read_runs_even_if_the_wal_never_restarts(path: Path) -> None:
+    async def case(host: Host) -> None:
+        host.wal_is_large = True
+        assert isinstance((await host.submit(ENDLESS, 1.5).execution()).error, LimitExceeded)
+
+    run(path, case)
+
+
+def test_read_that_gets_no_general_connection_is_rejected(path: Path) -> None:
+    async def case(host: Host) -> None:
+        host.fill_general_lane()
+        slow = host.submit(ENDLESS, 1.0)
+        assert isinstance(await slow.outcome, Overloaded)
+        assert (slow.state, slow.transitions[Transition.START]) == (RequestState.REJECTED, 1)
+
+    run(path, case)
+
+
+def test_read_only_clients_have_their_own_queue_limit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "WAITING_QUERIES", 4)
+    monkeypatch.setattr(limits, "HANDOFF_SECONDS", 0.0)
+
+    async def case(host: Host) -> None:
+        for only_reads, running in ((True, limits.ISOLATED_READERS), (False, limits.READ_CONNECTIONS + 1)):
+            reads = [host.submit(ENDLESS, only_reads=only_reads) for _ in range(running + 3)]
+            assert [one.is_final for one in reads] == [False] * (running + 2) + [True]
+            assert isinstance(reads[-1].outcome.result(), Overloaded)
+
+    run(path, case)
+
+
+def test_close_ends_running_queued_and_later_reads(path: Path) -> None:
+    async def case(host: Host) -> None:
+        reads = [*host.fill_general_lane(), *[host.submit(ENDLESS) for _ in range(3)]]
+        reads.append(host.submit(ENDLESS, only_reads=True))
+        await asyncio.gather(host.pool.close(), host.pool.close())
+        reads.append(host.submit(FAST))
+        assert all(isinstance(one.outcome.result(), Unreachable) for one in reads)
+
+    run(path, case)
+
+
+def test_only_a_trusted_read_that_was_fast_runs_inline(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SLOW_SECONDS", 30.0)
+    monkeypatch.setattr(limits, "QUICK_READ_MS", 30_000.0)
+
+    async def case(host: Host) -> None:
+        query = Read(FAST, 60.0, only_reads=False).query
+        assert host.pool.read_inline(query, 60.0) is None
+        await host.submit(FAST).outcome
+        found = host.pool.read_inline(query, 60.0)
+        assert found is not None
+        assert found[0].results[0].rows == [(7,)]
+        assert host.pool.read_inline(Read(FAST, 60.0, only_reads=True).query, 60.0) is None
+        host.committing = True
+        assert host.pool.read_inline(query, 60.0) is None
+
+    run(path, case)

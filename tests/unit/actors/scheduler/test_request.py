@@ -1,0 +1,75 @@
+"""The states of a request, and the queue that expires requests."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.scheduler.request import Request, RequestQueue, RequestState, Transition
+from raylite.policies.query import Mode, Query
+
+
+def request(seconds: float = 100.0) -> Request:
+    return Request(Query("shop", Mode.RUN, (), "", seconds), boottime(), seconds)
+
+
+@pytest.mark.parametrize(
+    ("transitions", "state"),
+    [
+        ("FAIL", RequestState.REJECTED),
+        ("START REQUEUE FAIL", RequestState.REJECTED),
+        ("START FAIL", RequestState.FAILED),
+        ("START FINISH FAIL", RequestState.FAILED),
+        ("START FINISH RESPOND", RequestState.DONE),
+    ],
+)
+def test_final_state_allows_no_transition(transitions: str, state: RequestState) -> None:
+    one = request()
+    for name in transitions.split():
+        assert not one.is_final
+        one.apply(Transition[name])
+    assert (one.state, one.is_final) == (state, True)
+    for transition in Transition:
+        with pytest.raises(KeyError):
+            one.apply(transition)
+
+
+@pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
+def test_request_expires_before_its_deadline(seconds: float) -> None:
+    one = request(seconds)
+    assert one.arrived < one.start_by < one.deadline
+
+
+def test_queue_keeps_its_order() -> None:
+    async def main() -> None:
+        queue = RequestQueue[Request](lambda _: None)
+        first, second, third = request(), request(), request()
+        queue.push(second)
+        queue.push(third)
+        queue.push(first, front=True)
+        assert (queue.first(), [*queue]) == (first, [first, second, third])
+        assert (queue.remove(second), queue.remove(second)) == (True, False)
+        assert queue.drain() == [first, third]
+        assert (queue.first(), len(queue)) == (None, 0)
+
+    asyncio.run(main())
+
+
+def test_only_queued_requests_expire_wherever_they_are_in_the_queue() -> None:
+    async def main() -> None:
+        expired = asyncio.Queue[Request]()
+        queue = RequestQueue[Request](expired.put_nowait)
+        queue.push(request(0.0))
+        queue.drain()
+        patient, removed, early, late = request(), request(0.01), request(0.02), request(0.06)
+        for one in (patient, removed, late, early):
+            queue.push(one)
+        queue.remove(removed)
+        async with asyncio.timeout(30):
+            assert {await expired.get(), await expired.get()} == {early, late}
+        assert boottime() >= late.start_by
+        assert [*queue] == [patient]
+
+    asyncio.run(main())

@@ -1,0 +1,192 @@
+"""The worker threads and the queue that runs jobs on them in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from functools import partial
+
+import pytest
+
+from raylite.actors.scheduler.job import Job
+from raylite.actors.scheduler.workers import JobQueue, Workers
+from raylite.policies import limits
+from raylite.policies.errors import Unreachable
+
+WAIT_SECONDS = 30.0
+
+
+@contextlib.asynccontextmanager
+async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[Workers]:
+    workers = Workers("test workers", crash)
+    try:
+        async with asyncio.timeout(WAIT_SECONDS):
+            yield workers
+    finally:
+        await workers.stop(WAIT_SECONDS)
+
+
+def run(case: Callable[[Workers], Coroutine[object, object, None]]) -> list[BaseException]:
+    """Run a case and return the exceptions that would have crashed the actor."""
+    crashes: list[BaseException] = []
+
+    async def main() -> None:
+        async with started(crashes.append) as workers:
+            await case(workers)
+
+    asyncio.run(main())
+    return crashes
+
+
+def test_job_returns_its_result_or_exception() -> None:
+    async def case(workers: Workers) -> None:
+        assert await workers.run(threading.get_ident) != threading.get_ident()
+        with pytest.raises(ZeroDivisionError):
+            await workers.run(lambda: 1 // 0)
+        assert await workers.run(lambda: 7) == 7
+
+    assert not run(case)
+
+
+def test_idle_thread_is_reused() -> None:
+    async def case(workers: Workers) -> None:
+        assert len({await workers.run(threading.current_thread) for _ in range(20)}) == 1
+
+    assert not run(case)
+
+
+@pytest.mark.parametrize("wait", [False, True])
+def test_done_is_called_once_on_the_loop(wait: bool) -> None:
+    calls: list[tuple[int, int]] = []
+
+    async def case(workers: Workers) -> None:
+        ended = asyncio.Event()
+
+        def done(job: Job[int]) -> None:
+            calls.append((job.result(), threading.get_ident()))
+            ended.set()
+
+        for number in range(200):
+            ended.clear()
+            workers.start(partial(int, number), done, wait=wait)
+            await ended.wait()
+
+    assert not run(case)
+    assert calls == [(number, threading.get_ident()) for number in range(200)]
+
+
+def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HANDOFF_SECONDS", WAIT_SECONDS)
+
+    async def case(workers: Workers) -> None:
+        results: list[int] = []
+        workers.start(lambda: 7, lambda job: results.append(job.result()), wait=True)
+        assert results == [7]
+
+    assert not run(case)
+
+
+def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
+    async def case(workers: Workers) -> None:
+        workers.blocked_loop(limits.SLOW_SECONDS)
+        allowed = [workers.may_block_loop]
+        await asyncio.sleep(0)
+        assert [*allowed, workers.may_block_loop] == [False, True]
+
+    assert not run(case)
+
+
+def test_watch_is_called_while_the_job_runs() -> None:
+    async def case(workers: Workers) -> None:
+        for _ in range(2):  # the timer stops between jobs and must start again
+            watched = threading.Event()
+            done: asyncio.Future[Job[bool]] = asyncio.get_running_loop().create_future()
+            workers.start(partial(watched.wait, WAIT_SECONDS), done.set_result, watched.set, wait=True)
+            assert (await done).result()
+            await asyncio.sleep(0.03)
+
+    assert not run(case)
+
+
+def test_exception_in_a_callback_crashes_the_actor() -> None:
+    error = RuntimeError("a bug")
+
+    def done(_job: Job[int]) -> None:
+        raise error
+
+    async def case(workers: Workers) -> None:
+        workers.start(int, done)
+
+    assert run(case) == [error]
+
+
+def test_stop_waits_for_the_running_job_and_can_be_repeated() -> None:
+    async def case(workers: Workers) -> None:
+        thread, release = await workers.run(threading.current_thread), threading.Event()
+        running = workers.run(partial(release.wait, WAIT_SECONDS))
+        with pytest.raises(Unreachable, match="did not stop"):
+            await workers.stop(0.0)
+        with pytest.raises(Unreachable, match="have stopped"):
+            await workers.run(int)
+        release.set()
+        await workers.stop(WAIT_SECONDS)
+        assert running.result()
+        assert not thread.is_alive()
+
+    assert not run(case)
+
+
+def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
+    async def case(workers: Workers) -> None:
+        jobs, ran = JobQueue(workers), list[int]()
+        failing = jobs.run(lambda: 1 // 0)
+        await asyncio.gather(*[jobs.run(partial(ran.append, number)) for number in range(100)])
+        assert isinstance(failing.exception(), ZeroDivisionError)
+        assert ran == [*range(100)]
+        assert not jobs
+
+    assert not run(case)
+
+
+def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
+    async def case(workers: Workers) -> None:
+        jobs, ran, release = JobQueue(workers), list[str](), threading.Event()
+
+        def first() -> None:
+            release.wait(WAIT_SECONDS)
+            ran.append("running")
+
+        jobs.run(first).cancel()
+        jobs.run(partial(ran.append, "queued")).cancel()
+        last = jobs.run(partial(ran.append, "last"))
+        await asyncio.sleep(0.01)
+        release.set()
+        await last
+        assert ran == ["running", "last"]
+
+    assert not run(case)
+
+
+def test_stop_rejects_queued_jobs() -> None:
+    async def case(workers: Workers) -> None:
+        jobs = JobQueue(workers)
+        running, queued = jobs.run(lambda: 7), [jobs.run(int), jobs.run(int)]
+        await workers.stop(WAIT_SECONDS)
+        assert running.result() == 7
+        assert all(isinstance(one.exception(), Unreachable) for one in queued)
+
+    assert not run(case)
+
+
+def test_blocked_queue_does_not_delay_another_on_the_same_workers() -> None:
+    async def case(workers: Workers) -> None:
+        blocked, free, release = JobQueue(workers), JobQueue(workers), threading.Event()
+        first, second = blocked.run(partial(release.wait, WAIT_SECONDS)), blocked.run(release.is_set)
+        assert [await free.run(partial(int, number)) for number in range(5)] == [*range(5)]
+        assert len(blocked) == 2
+        await free.run(release.set)
+        assert (await first, await second) == (True, True)
+
+    assert not run(case)

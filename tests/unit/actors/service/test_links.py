@@ -1,0 +1,79 @@
+"""Links to actors that are there, and end each connection at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, cast
+
+from tests.unit import virtual_loop
+
+from raylite.actors.service.links import REDIAL, Link
+from raylite.actors.service.service import Service
+
+
+class Refused:
+    """A connection that the other side has ended."""
+
+    def __init__(self) -> None:
+        self.closed = asyncio.get_running_loop().create_future()
+        self.closed.set_result("it is not the primary, or not yet")
+
+    def close(self) -> None:
+        """It is."""
+
+
+class Dialling:
+    """A service of which only the dials matter."""
+
+    def __init__(self) -> None:
+        self.dials = 0
+
+    def hold(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return asyncio.create_task(work)
+
+    async def dial(self, _actor: str, _handler: object) -> Refused:
+        self.dials += 1
+        await asyncio.sleep(0)
+        return Refused()
+
+
+def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
+    async def body() -> None:
+        service, waits = Dialling(), 8
+        link = Link(
+            cast(Service, service),
+            "primary:shop",
+            on_up=lambda _: None,
+            on_down=lambda: None,
+            handler=lambda _connection, _payload: None,
+        )
+        began = asyncio.get_running_loop().time()
+        await asyncio.sleep(waits * REDIAL.first_seconds)
+        took = asyncio.get_running_loop().time() - began
+        link.close()
+        assert 1 <= service.dials <= 1 + took / (REDIAL.first_seconds / 2)
+
+    asyncio.run(body())
+
+
+def test_on_demand_link_dials_only_when_wanted() -> None:
+    async def body() -> None:
+        service = Dialling()
+        link = Link(
+            cast(Service, service),
+            "follower:0",
+            on_up=lambda _: None,
+            on_down=lambda: None,
+            handler=lambda _connection, _payload: None,
+            on_demand=True,
+        )
+        await asyncio.sleep(60)
+        assert service.dials == 1
+        link.want()
+        await asyncio.sleep(60)
+        assert service.dials == 2
+        link.close()
+        await asyncio.sleep(0)
+
+    virtual_loop.run(body())

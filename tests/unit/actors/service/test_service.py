@@ -1,0 +1,53 @@
+"""What every actor does when something in it breaks: its process ends, and Ray starts it anew."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+import pytest
+from tests.services.local_system import LocalSurroundings
+
+from raylite.actors.core.messages import Inspect
+from raylite.actors.service.service import Service
+from raylite.actors.stream.codec import Payload, encode_payload
+from raylite.actors.stream.connection import Connection
+from raylite.policies.regions import Regions
+from raylite.policies.system import Settings
+
+SETTINGS = Settings("system", "", b"k" * 32, Regions())
+
+
+class Broken(Service):
+    def handle(
+        self, connection: Connection | None, payload: Payload
+    ) -> Payload | Awaitable[Payload | None] | None:
+        raise KeyError("a bug")
+
+
+class Nowhere(LocalSurroundings):
+    def host(self) -> str:
+        return "192.0.2.1"  # no address of this machine
+
+
+def test_an_actor_that_cannot_listen_ends_instead_of_living_on_unreachable() -> None:
+    async def main() -> None:
+        around = Nowhere()
+        Broken("broken", "enam", SETTINGS, around)
+        async with asyncio.timeout(10):
+            while not around.crashes:
+                await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+
+
+def test_a_defect_ends_the_process_also_when_the_request_came_by_ray() -> None:
+    async def main() -> None:
+        around = LocalSurroundings()
+        service = Broken("broken", "enam", SETTINGS, around)
+        with pytest.raises(KeyError):
+            await service.ask(encode_payload(Inspect("db")))
+        assert [type(one) for one in around.crashes] == [KeyError]
+        await service.stop()
+
+    asyncio.run(main())

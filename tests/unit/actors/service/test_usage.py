@@ -1,0 +1,157 @@
+"""What is told of an actor: a histogram that Prometheus reads, and every metric in the documents."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from raylite.actors.service import responses
+from raylite.actors.service.metrics import Metric, measured
+from raylite.actors.service.responses import Responder
+from raylite.actors.sqlite.execution import Execution
+from raylite.policies import limits
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error, Overloaded, StatementError
+from raylite.policies.metrics import METRICS
+from raylite.policies.query import (
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Rows,
+    Statement,
+    StatementMeta,
+)
+from raylite.policies.sql.fingerprints import without_literals
+from raylite.policies.status import ActorStatus, Tally
+
+MARK = Bookmark(3, 14, b"four", bytes(12))
+ASKED = Query("id", Mode.RUN, (Statement("SELECT n FROM t WHERE n = 1"),), "", 1.0)
+PRIMARY = ActorStatus(
+    "primary:shop", "primary", "weur", 1, "open", 3, str(MARK), None, 4120, 0, 1, 3, ("no quorum",), "", 7.0
+)
+REPLICA = ActorStatus("replica:shop:apac", "replica", "apac", 1, "serving", lag_ms=250.0)
+FOLLOWER = ActorStatus("follower:0", "follower", "weur", 1, "storing", databases=9)
+HOST = ActorStatus("host:weur:0", "host", "weur", 1, "serving", lag_ms=0.0, databases=9, capacity=1000)
+
+
+def execution(read: int | None = None, written: int | None = None, error: Error | None = None) -> Execution:
+    results = [] if error else [Rows((), [], StatementMeta(0.0, 0, 0, False, 0, read, written))]
+    return Execution(results, wrote=bool(written), error=error)
+
+
+@pytest.fixture
+def served(monkeypatch: pytest.MonkeyPatch) -> Responder:
+    """Has answered queries that took 0.2 ms, 3 ms and 200 s, refused one, and was asked a wrong one."""
+    monkeypatch.setattr(responses, "boottime", lambda: 1000.0)
+    served = Responder("primary:shop", "weur", primary=True)
+    answer = served.answer(ASKED, execution(read=5), MARK, 1000 - 0.0002)
+    assert isinstance(answer, Answer)
+    assert answer.bookmark == str(MARK)
+    served.answer(ASKED, execution(read=1, written=2), MARK, 1000 - 0.003)
+    assert isinstance(
+        served.answer(ASKED, execution(error=StatementError("no such table")), MARK, 1000 - 0.004), Failure
+    )
+    assert isinstance(
+        served.answer(ASKED, execution(error=Overloaded("cold storage", 9)), MARK, 900), Failure
+    )
+    served.answer(ASKED, execution(), MARK, 800)
+    return served
+
+
+def told(status: ActorStatus, served: Responder) -> dict[tuple[str, str], float]:
+    return {(name, tags.get("le", "")): value for name, value, tags in measured(status, served)}
+
+
+def test_queries_rows_and_errors_are_counted(served: Responder) -> None:
+    found = told(PRIMARY, served)
+    names = ("queries", "errors", "refused", "rows_read", "rows_written")
+    assert [found[f"raylite_{name}_total", ""] for name in names] == [4, 1, 1, 6, 2]
+    assert found["raylite_followers_missing", ""] == 2
+    assert found["raylite_problems", ""] == 1
+
+
+def test_latency_is_a_cumulative_histogram(served: Responder) -> None:
+    found = told(PRIMARY, served)
+    buckets = [(float(bound), count) for (name, bound), count in found.items() if name.endswith("_bucket")]
+    assert buckets == sorted(buckets)
+    assert buckets[0][0] == pytest.approx(2**-12, rel=1e-5)
+    below_2_ms, below_a_minute, all_of_them = [1] * 4, [2] * 15, [3]
+    assert [count for _, count in buckets] == below_2_ms + below_a_minute + all_of_them
+    assert buckets[-1] == (float("inf"), found["raylite_query_seconds_count", ""])
+    assert found["raylite_query_seconds_sum", ""] == pytest.approx(200.0032)
+
+
+@pytest.mark.parametrize(
+    ("text", "plain"),
+    [
+        ("SELECT a FROM t1 WHERE b = 5 AND c = 'it''s 5'", "SELECT a FROM t1 WHERE b = ? AND c = ?"),
+        ("SELECT x'00ff', 1.5e3, .5, \"col 7\", [9], `8`", 'SELECT ?, ?, ?, "col 7", [9], `8`'),
+        ("SELECT ?1, :a2, @b3, $c4, a.b5 LIMIT 10", "SELECT ?1, :a2, @b3, $c4, a.b5 LIMIT ?"),
+    ],
+)
+def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
+    assert without_literals(text) == plain
+
+
+def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "TALLIED_TEXTS", 4)
+    served = Responder("primary:shop", "weur", primary=True)
+    for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
+        for value in (1, 2):
+            did = StatementMeta(ms, 0, 0, False, 0, 3, 0)
+            query = Query("id", Mode.RUN, (Statement(f"SELECT {name} FROM t WHERE n = {value}"),), "", 1.0)
+            served.answer(query, Execution([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0)
+    texts = {name: served.tallies.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
+    assert texts["a"] == Tally(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
+    assert texts["c"] == Tally(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
+    assert texts["e"] == Tally(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
+    assert texts["b"] is texts["d"] is None
+
+
+def test_guest_keeps_few_statements() -> None:
+    served = Responder("primary:shop", "weur", primary=True)
+    served.join_host(Responder("host:weur:0", "weur", primary=False))
+    for number in range(3 * responses.GUEST_TALLIED_TEXTS):
+        query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
+        served.answer(query, execution(), MARK, 0.0)
+    assert responses.GUEST_TALLIED_TEXTS // 2 <= len(served.tallies) <= responses.GUEST_TALLIED_TEXTS
+
+
+def metrics() -> list[Metric]:
+    return [
+        one
+        for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
+        for one in measured(status, Responder("", "", primary=False))
+    ]
+
+
+def test_a_name_always_has_the_same_tags() -> None:
+    tags: dict[str, set[str]] = {}
+    for name, _, given in metrics():
+        assert tags.setdefault(name, set(given)) == set(given)
+
+
+def test_metrics_table_describes_exactly_the_reported_metrics() -> None:
+    assert {name for name, _, _ in metrics()} == set(METRICS)
+
+
+def test_the_dashboard_asks_for_every_metric_and_no_other() -> None:
+    dashboard = json.loads((Path(__file__).parents[4] / "docs/monitoring/grafana.json").read_text())
+    asked = " ".join(target["expr"] for panel in dashboard["panels"] for target in panel["targets"])
+    unasked = {"raylite_query_seconds_sum", "raylite_query_seconds_count"}
+    assert set(re.findall(r"ray_(raylite_\w+)", asked)) == {name for name, _, _ in metrics()} - unasked
+
+
+def test_alerts_ask_for_metrics_that_there_are_and_say_what_to_do() -> None:
+    rules = (Path(__file__).parents[4] / "docs/monitoring/alerts.yml").read_text()
+    assert set(re.findall(r"ray_(raylite_\w+)", rules)) <= {name for name, _, _ in metrics()}
+    manual = (Path(__file__).parents[4] / "docs/operations/monitoring.md").read_text()
+    assert set(re.findall(r"alert: (\w+)", rules)) == set(
+        re.findall(r"^\| `(Raylite\w+)` \|", manual, re.MULTILINE)
+    )

@@ -1,0 +1,61 @@
+"""The rules for placing and promoting databases."""
+
+import pytest
+
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.config import Config
+from raylite.policies.placement import promotion
+from raylite.policies.placement.hosts import (
+    HostLoad,
+    choose_host,
+    choose_host_for_wake,
+    effective_mode,
+    needs_host,
+    node_for_host,
+)
+
+
+@pytest.mark.parametrize(
+    ("own", "system", "expected"),
+    [("auto", "auto", "auto"), ("auto", "shared", "shared"), ("dedicated", "shared", "dedicated")],
+)
+def test_own_placement_overrides_the_systems(own, system, expected):
+    assert effective_mode(own, Config(placement=system)) == expected
+
+
+def test_further_host_starts_ahead_for_primaries_only():
+    assert needs_host([], for_primary=False)
+    assert not needs_host([HostLoad("a", "n", 63, 1000)], for_primary=True)
+    assert needs_host([HostLoad("a", "n", 64, 1000)], for_primary=True)
+    assert not needs_host([HostLoad("a", "n", 999, 1000)], for_primary=False)
+    assert not needs_host([HostLoad("a", "n", 64, 1000), HostLoad("starting", "n", 0, 0)], for_primary=True)
+
+
+def test_hosts_and_guests_spread():
+    hosts = [HostLoad("a", "1", 5, 8), HostLoad("b", "2", 3, 8), HostLoad("c", "1", 1, 1)]
+    assert (choose_host(hosts), choose_host(hosts, "1"), choose_host(hosts[2:])) == ("b", "a", "")
+    assert (node_for_host(hosts, ["1", "2"], 2), node_for_host(hosts, ["1", "2"], 1)) == ("2", None)
+
+
+@pytest.mark.parametrize(("guests", "expected"), [(110, "old"), (111, "new")])
+def test_wake_prefers_the_last_node_unless_it_is_much_fuller(guests, expected):
+    hosts = [HostLoad("old", "1", guests, 800), HostLoad("new", "2", 10, 800)]
+    assert choose_host_for_wake(hosts, "1") == expected
+
+
+@pytest.mark.parametrize(("rate", "step", "expected"), [(50, 1, ["a"]), (5, 1, []), (50, 10, [])])
+def test_only_sustained_load_makes_a_candidate(rate, step, expected):
+    busy = promotion.BusyDatabases()
+    for now in range(0, 41, step):
+        busy.observe([("primary:a", rate)], now)
+    assert [name for name, _ in busy.candidates(40)] == expected
+
+
+def test_only_a_much_less_busy_database_is_displaced():
+    assert promotion.displaced({"a": 30.0, "b": 20.0}, 100.0) == "b"
+    assert promotion.displaced({"a": 30.0}, 100.0) == ""
+
+
+def test_transition_outside_the_table_is_refused():
+    with pytest.raises(ValueError, match="cannot go from active to creating"):
+        DatabaseEntry("id", "a", None, "enam", (), "auto", 0).in_state(DatabaseState.CREATING)

@@ -1,0 +1,63 @@
+"""A cancelled transfer waits for its thread before it closes or removes the thread's file."""
+
+import asyncio
+import threading
+from unittest.mock import Mock
+
+import pytest
+from starlette.requests import Request
+
+from raylite.router.features.files.transfer.moving import on_thread
+from raylite.router.http import imports
+from raylite.router.http.jobs import Spool
+
+
+class Blocked:
+    """A function that blocks its thread while the task that started it is cancelled."""
+
+    def __init__(self, result=None):
+        self.result, self.entered, self.released = result, threading.Event(), threading.Event()
+
+    def __call__(self, *arguments):
+        self.entered.set()
+        assert self.released.wait(30)
+        return self.result
+
+    async def outlasts_cancellation(self, coroutine):
+        task = asyncio.create_task(coroutine)
+        assert await asyncio.to_thread(self.entered.wait, 30)
+        for _ in range(20):
+            task.cancel()
+            await asyncio.sleep(0)
+        waited = not task.done()
+        self.released.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        return waited
+
+
+def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
+    work = Blocked()
+    assert asyncio.run(work.outlasts_cancellation(on_thread(work)))
+
+
+def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
+    spool = Spool(tmp_path / "spool")
+    spool._place = work = Blocked()
+    assert asyncio.run(work.outlasts_cancellation(spool.place()))
+
+
+@pytest.mark.parametrize("step", ["open", "write"])
+def test_upload_closes_its_file_after_the_thread_ends(step):
+    upload, closed_after_release = Mock(), []
+    file = upload.path.open.return_value
+    work = Blocked(file)
+    setattr(upload.path if step == "open" else file, step, work)
+    file.close = lambda: closed_after_release.append(work.released.is_set())
+
+    async def receive():
+        return {"type": "http.request", "body": b"SELECT 1;"}
+
+    request = Request({"type": "http", "headers": []}, receive)
+    assert asyncio.run(work.outlasts_cancellation(imports._receive(request, upload)))
+    assert closed_after_release == [True]

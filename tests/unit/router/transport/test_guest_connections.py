@@ -1,0 +1,318 @@
+"""Services and clients that share trunks, and what `fence` and `stop` do to a service's connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Collection
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from tests.services.local_system import LocalSurroundings
+from tests.unit.actors.stream.test_tls import certified
+from tests.unit.stream_world import KEY, LARGE, append, run_on, until
+
+from raylite.actors.cluster.locations import Locations
+from raylite.actors.service import service as services
+from raylite.actors.service.service import Hosting, Service
+from raylite.actors.stream import trunk_pool
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
+from raylite.actors.stream.connection import Connection, Handler, Later
+from raylite.actors.stream.hello import Endpoint
+from raylite.policies import limits
+from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
+from raylite.policies.query import Failure, Mode, Query, Statement
+from raylite.policies.regions import Regions
+from raylite.policies.system import Settings
+from raylite.router.transport import channels, latency
+from raylite.router.transport.connections import ConnectionPool
+from raylite.router.transport.latency import RoundTrips
+
+SETTINGS = Settings("system", "", KEY, Regions())
+HOST, FOLLOWER = "host:enam:0", "follower:0"
+
+
+class Echo(Service):
+    """Responds with the request, unless `respond` is set. It is the host of the services in `guests`."""
+
+    def __init__(self, name: str, world: World, host: Echo | None = None) -> None:
+        hosting = Hosting(host, cast("Any", None)) if host else None
+        super().__init__(name, "enam", SETTINGS, world, hosting=hosting)
+        self.guests: dict[str, Service] = {}
+        self.handled: list[Payload] = []
+        self.respond: Handler = lambda connection, payload: payload
+        world.services[name] = self
+        world.started.append(self)
+        if host:
+            host.guests[name] = self
+
+    def handle(
+        self, connection: Connection | None, payload: Payload
+    ) -> Payload | Awaitable[Payload | None] | None:
+        self.handled.append(payload)
+        return self.respond(cast("Connection", connection), payload)
+
+    def find_guest(self, actor: str) -> Service | None:
+        return self.guests.get(actor)
+
+
+class World(LocalSurroundings):
+    """A cluster that counts lookups, with a client."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.lookups: list[str] = []
+        self.started: list[Service] = []
+        self.locations = Locations(cast("Any", None))
+        self.round_trips = RoundTrips(lambda: None)
+        self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
+        self.first_host = Echo(HOST, self)
+
+    async def endpoint(self, actor: str) -> Endpoint:
+        self.lookups.append(actor)
+        return await super().endpoint(actor)
+
+    def guest(self, name: str) -> Echo:
+        self.locations.remember(name, HOST)
+        return Echo(name, self, self.first_host)
+
+
+@asynccontextmanager
+async def cluster() -> AsyncIterator[World]:
+    world = World()
+    try:
+        yield world
+    finally:
+        await world.client.close()
+        for one in reversed(world.started):
+            await one.stop()
+    assert not world.crashes
+
+
+def query(mode: Mode = Mode.RUN, transaction: bytes = b"") -> Query:
+    return Query("db", mode, (Statement("SELECT 1"),), "", 5.0, transaction=transaction)
+
+
+@pytest.mark.parametrize(("loop", "secure"), [("asyncio", False), ("uvloop", False), ("uvloop", True)])
+def test_guests_share_one_socket_and_one_lookup_for_a_follower(
+    loop: str, secure: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls = certified(tmp_path, "cluster", "127.0.0.1") if secure else None
+    monkeypatch.setattr(services, "tls_from_environment", lambda environment: tls)
+
+    async def body() -> None:
+        async with cluster() as world:
+            follower = Echo(FOLLOWER, world)
+            callers = [world.first_host, *(world.guest(f"primary:{number}") for number in range(30))]
+            connections = await asyncio.gather(*(one.dial(FOLLOWER) for one in callers))
+            assert await asyncio.gather(*(one.call(append(1)) for one in connections)) == [append(1)] * 31
+            assert await callers[1].ask_once(FOLLOWER, LARGE) == LARGE
+            assert world.lookups == [FOLLOWER]
+            server = await follower._server
+            (trunk,) = server.trunks
+            await until(lambda: trunk.channels == len(server.connections) == 31)
+
+    run_on(loop, body)
+
+
+def test_guest_is_reached_at_its_hosts_address_by_dedicated_actors_and_by_guests() -> None:
+    async def body() -> None:
+        async with cluster() as world:
+            primary, dedicated = world.guest("primary:a"), Echo("replica:a:weur", world)
+            endpoint = await primary.endpoint()
+            assert (endpoint.actor, endpoint.of_process()) == ("primary:a", await world.first_host.endpoint())
+            for caller in (dedicated, world.guest("replica:a:enam")):
+                assert await caller.ask_once("primary:a", append(1)) == append(1)
+            assert await primary.ask_once(dedicated.name, append(2)) == append(2)
+            assert (len(primary.handled), world.first_host.handled) == (2, [])
+
+            del world.first_host.guests["primary:a"]
+            for caller in (dedicated, world.first_host):
+                with pytest.raises(Unreachable):
+                    await caller.dial("primary:a")
+
+    run_on("uvloop", body)
+
+
+def test_callers_share_a_failed_dial_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body() -> None:
+        async with cluster() as world:
+            guest = world.guest("primary:a")
+            monkeypatch.setattr(trunk_pool, "FAILED_DIAL_SECONDS", 3600)
+            for _ in range(20):
+                with pytest.raises(Unreachable, match="no such service"):
+                    await guest.dial("follower:dead")
+            assert world.lookups == ["follower:dead"]
+
+            monkeypatch.setattr(trunk_pool, "FAILED_DIAL_SECONDS", 0.001)
+            for _ in range(2):  # the second follower has a new address
+                follower = Echo(FOLLOWER, world)
+                while not follower.handled:
+                    await asyncio.gather(guest.ask_once(FOLLOWER, append(1)), return_exceptions=True)
+                await follower.stop()
+                await asyncio.gather(guest.ask_once(FOLLOWER, append(1)), return_exceptions=True)
+
+    run_on("uvloop", body)
+
+
+@pytest.mark.parametrize("hosted", [False, True])
+def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: bool) -> None:
+    async def body() -> None:
+        async with cluster() as world:
+            follower = Echo(FOLLOWER, world)
+            fenced = world.guest("primary:a") if hosted else Echo("primary:a", world)
+            dialled = await fenced.dial(FOLLOWER, fenced.handle)
+            await dialled.call(append(0))
+            connection = await world.client.connection("primary:a")
+            late: Later[Payload] = Later()
+
+            def respond(connection: Connection, payload: Payload) -> Awaitable[Payload]:
+                if payload == append(1):
+                    return late
+                fenced.fence()
+                late.give(append(1))
+                raise NotPrimary("a", 1)
+
+            fenced.respond = respond
+            replies = await asyncio.gather(
+                *(connection.call(append(n)) for n in (1, 2, 3)), return_exceptions=True
+            )
+            assert [type(one) for one in replies] == [NoReply, NotPrimary, Unreachable]
+            failure = decode_payload(await fenced.ask(encode_payload(append(4))))
+            assert isinstance(failure, Failure)
+            assert isinstance(from_failure(failure), Unreachable)
+            (accepted,) = (await follower._server).connections
+            for refused in (accepted.call(append(5)), follower.dial("primary:a"), fenced.dial(FOLLOWER)):
+                with pytest.raises(Unreachable):
+                    await refused
+            assert fenced.handled == [append(1), append(2)]
+
+            dialled.post(append(6), lambda reply: None)  # as a primary releases its lease
+            await fenced.stop()
+            await accepted.closed
+            await connection.closed
+            assert follower.handled[-1] == append(6)
+
+    run_on("uvloop", body)
+
+
+@pytest.mark.parametrize("hosted", [False, True])
+def test_stop_works_at_once_twice_and_within_a_handler(
+    hosted: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def body() -> None:
+        async with cluster() as world:
+            early, busy, neighbour = (
+                world.guest(name) if hosted else Echo(name, world)
+                for name in ("primary:early", "primary:busy", "primary:neighbour")
+            )
+            await asyncio.gather(early.stop(), early.stop())
+            assert len(caplog.messages) == 1
+            assert ('"database":"early"' in caplog.text) == hosted
+            stopped = asyncio.Event()
+
+            async def respond(connection: Connection, payload: Payload) -> None:
+                if payload == append(1):
+                    await asyncio.Event().wait()
+                await busy.stop()
+                stopped.set()
+
+            busy.respond = respond
+            kept, lost = [await world.client.connection(one.name) for one in (neighbour, busy)]
+            replies = await asyncio.gather(lost.call(append(1)), lost.call(append(2)), return_exceptions=True)
+            assert all(isinstance(one, Error) for one in replies)
+            await stopped.wait()
+            assert await kept.call(append(3)) == append(3)
+
+    with caplog.at_level(logging.INFO, "raylite.events"):
+        run_on("uvloop", body)
+
+
+def test_queries_lists_a_query_without_statements() -> None:
+    class Busy(Echo):
+        def under_way(self) -> Collection[tuple[Query, float]]:
+            return [(Query("db", Mode.BATCH, (), "", 1.0), 0.0)]
+
+    async def body() -> None:
+        async with cluster() as world:
+            assert len(await Busy("primary:a", world).queries()) == 1
+
+    run_on("uvloop", body)
+
+
+def test_client_uses_one_trunk_and_one_lookup_for_all_guests_of_a_host() -> None:
+    async def body() -> None:
+        async with cluster() as world:
+            names = [world.guest(f"primary:{number}").name for number in range(30)]
+            tasks = len(asyncio.all_tasks())
+            for connection in await asyncio.gather(*(world.client.connection(name) for name in names)):
+                assert await connection.call(query()) == query()
+            assert world.lookups == [HOST]
+            assert len((await world.first_host._server).trunks) == 1
+            assert len(asyncio.all_tasks()) <= tasks
+            await until(lambda: [*world.round_trips.shortest_ms()] == [HOST])
+            assert world.client.ask_blocking(names[0], query(), 1.0) is None
+            assert world.first_host.guests[names[0]].handled == [query()]  # type: ignore[attr-defined]
+
+    run_on("uvloop", body)
+
+
+def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channels, "KEPT_CHANNELS", 4)
+
+    async def body() -> None:
+        async with cluster() as world:
+
+            async def used(name: str, *queries: Query) -> Connection:
+                connection = await world.client.connection(world.guest(f"primary:{name}").name)
+                for one in queries:
+                    await connection.call(one)
+                return connection
+
+            transaction = await used("transaction", query(transaction=b"t"))
+            committed = await used("committed", query(transaction=b"t"), query(Mode.COMMIT, b"t"))
+            waiting = await used("waiting", query())
+            cast("Echo", world.services["primary:waiting"]).respond = lambda *_: Later[Payload]()
+            waiting.post(query(), lambda reply: None)
+            others = [await used(str(number), query()) for number in range(20)]
+            assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
+            assert not any(one.is_open for one in others[:16])
+            (trunk,) = (await world.first_host._server).trunks
+            await until(lambda: trunk.channels == len(world.client._channels) == 4)
+            assert not world.client._dials
+
+    run_on("uvloop", body)
+
+
+def test_client_follows_a_database_out_of_a_host_and_back() -> None:
+    async def body() -> None:
+        async with cluster() as world:
+
+            async def leave(service: Service) -> None:
+                connection = await world.client.acquire("primary:a", limits.CALL_SECONDS)
+                await connection.call(query())
+                assert cast("Echo", service).handled == [query()]
+                await service.stop()
+                await until(lambda: world.client.get("primary:a") is None)
+
+            await leave(world.guest("primary:a"))
+            dedicated = Echo("primary:a", world)
+            for _ in range(2):
+                with pytest.raises(Unreachable):
+                    await world.client.acquire("primary:a", 3600)
+            assert world.lookups == [HOST]
+            world.locations.remember("primary:a", "")  # as the refreshed route does
+            await leave(dedicated)
+            await leave(Echo("primary:a", world, world.first_host))  # no route names the host
+            assert not world.client._blocking
+
+    run_on("uvloop", body)
+
+
+def test_round_trips_are_kept_for_a_bounded_number_of_actors() -> None:
+    round_trips = RoundTrips(lambda: None)
+    for number in range(latency.MEASURED_ACTORS + 10):
+        round_trips.record(f"primary:{number}", 1.0)
+    assert len(round_trips.shortest_ms()) == latency.MEASURED_ACTORS

@@ -1,0 +1,221 @@
+"""How a client finds routes, follows their changes, and spares the registry."""
+
+from __future__ import annotations
+
+import asyncio
+
+import cloudpickle
+import pytest
+from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
+from tests.unit.virtual_loop import now
+
+from raylite.actors.routing.routing import Routing
+from raylite.policies.catalogue import RoutingTable
+from raylite.policies.errors import DatabaseNotFound
+from raylite.policies.regions import Regions
+from raylite.policies.routing import Nearest
+from raylite.router.transport import routing_table
+from raylite.router.transport.local_replicas import LocalReplicas
+from raylite.router.transport.replica_requests import wanted_region
+
+
+async def using(world: World, *names: str) -> None:
+    await world.add(*map(database, names))
+    for name in names:
+        await world.runtime.open(world.catalogue[name], "weur")
+    await asyncio.sleep(3)
+    world.calls.clear()
+    world.routes_sent = 0
+
+
+def host_of(world: World, name: str) -> str | None:
+    route = world.runtime.routing.known(name)
+    return route and route.primary.host
+
+
+def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("opened"), database("other"))
+        await world.runtime.open(world.catalogue["opened"], "weur")
+        await world.query("opened")
+        assert not world.calls["wake"]
+        began = now()
+        await asyncio.gather(*(world.query("other") for _ in range(10)))
+        assert world.calls["wake"] == 1
+        assert now() - began < 0.002
+        with pytest.raises(DatabaseNotFound):
+            await world.query("missing")
+
+    in_world(case)
+
+
+def test_client_receives_only_changes_to_its_own_databases() -> None:
+    async def case(world: World) -> None:
+        await using(world, "a", "b", "c")
+        for number in range(25):
+            await world.add(database(f"t{number}"))
+            await asyncio.sleep(0.04)
+        assert not world.calls["watch"]
+        await world.add(database("a", OTHER_HOST))
+        await world.query("t0")
+        await asyncio.sleep(1)
+        assert (world.routes_sent, host_of(world, "a")) == (2, OTHER_HOST)
+
+    in_world(case)
+
+
+def test_change_in_a_lost_response_is_sent_again() -> None:
+    async def case(world: World) -> None:
+        await using(world, "shop")
+        world.lose_response = True
+        await world.publish(gone=("shop",))
+        await asyncio.sleep(1)
+        assert host_of(world, "shop") is None
+
+    in_world(case)
+
+
+def test_routing_actor_ignores_older_tables_and_changes_to_other_versions() -> None:
+    async def case(world: World) -> None:
+        await using(world, "shop")
+        await world.routing.publish(RoutingTable(1, {}))
+        await world.routing.publish(RoutingTable(4, {}, since=3, gone=("shop",)))
+        await asyncio.sleep(1)
+        assert (await world.routing.published(), host_of(world, "shop")) == (1, HOST)
+
+    in_world(case)
+
+
+def test_client_subscribes_again_at_a_new_routing_actor_which_keeps_the_policy() -> None:
+    async def case(world: World) -> None:
+        await using(world, "shop")
+        await world.routing.stop()
+        world.kept = cloudpickle.dumps(Nearest(near_ms=77))
+        world.routing, world.version = Routing(world), 0
+        await asyncio.sleep(25)
+        assert host_of(world, "shop") == HOST, "an actor without a table withdraws no route"
+        assert vars(world.runtime.routing.policy)["near_ms"] == 77
+        await world.add(database("shop", OTHER_HOST))
+        await asyncio.sleep(0.1)
+        assert host_of(world, "shop") == OTHER_HOST
+
+    in_world(case)
+
+
+def test_policy_that_cannot_be_loaded_is_replaced_by_the_default() -> None:
+    async def case(world: World) -> None:
+        await world.routing.set_policy(b"no pickle")
+        with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
+            await asyncio.sleep(0.1)
+        await using(world, "shop")
+        assert isinstance(world.runtime.routing.policy, Nearest)
+
+    in_world(case)
+
+
+def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("shop"))
+        world.catalogue["shop"] = database("shop", OTHER_HOST)
+        for _ in range(100):
+            assert (await world.runtime.routing.entry("shop")).primary.host == OTHER_HOST
+            await asyncio.sleep(0.05)
+        assert (world.calls["wake"], world.calls["lookup"]) == (1, 1)
+        del world.catalogue["shop"]
+        await world.publish(gone=("shop",))
+        await asyncio.sleep(0.5)
+        assert world.runtime.routing.records["shop"].route is None
+
+    in_world(case)
+
+
+def test_new_client_reaches_an_awake_database_without_the_registry() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("shop"))
+        world.down.add("registry")
+        began = now()
+        await world.query("shop")
+        assert now() - began < 0.2
+
+    in_world(case)
+
+
+@pytest.mark.parametrize("sql", ["SELECT 1", "INSERT INTO t VALUES (1)"])
+def test_query_for_a_hibernated_or_moved_database_is_sent_again_at_once(sql: str) -> None:
+    async def case(world: World) -> None:
+        names = [f"t{number}" for number in range(30)]
+        await using(world, *names)
+        world.asleep.update(names[1:])
+        world.catalogue["t0"] = database("t0", OTHER_HOST)
+        for name in names:
+            began = now()
+            await world.query(name, sql)
+            assert now() - began < 0.002
+
+    in_world(case)
+
+
+def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> None:
+    async def case(world: World) -> None:
+        names = [f"t{number}" for number in range(100)]
+        await using(world, *names)
+        world.down.add(HOST)
+        queries = asyncio.gather(*map(world.query, names))
+        await asyncio.sleep(9)
+        assert world.calls["wake"] + world.calls["report_missing"] <= 35
+        world.down.clear()
+        await asyncio.wait_for(queries, 0.55)
+
+    in_world(case)
+
+
+def test_routes_are_bounded_and_a_route_in_use_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routing_table, "CLIENT_ROUTES", 10)
+
+    async def case(world: World) -> None:
+        await using(world, "hot")
+        for number in range(100):
+            await world.add(database(f"t{number}"))
+            await world.query(f"t{number}")
+            assert world.caller.known("hot") is not None
+        assert len(world.runtime.routing.records) == 10
+        await asyncio.sleep(1)
+        sent = world.routes_sent
+        await world.publish(gone=("t0",))
+        await asyncio.sleep(1)
+        assert world.routes_sent == sent
+
+    in_world(case)
+
+
+def test_session_reads_request_an_on_demand_replica_once() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("shop", on_demand=("enam", "weur")))
+        await world.query("shop")
+        await world.query("shop", "SELECT 1", primary=True)
+        await asyncio.sleep(0.1)
+        assert not world.calls["open_replica"]
+        for _ in range(5):
+            await world.query("shop", "SELECT 1")
+            await asyncio.sleep(0.1)
+        assert world.calls["open_replica"] == 1
+
+    in_world(case)
+
+
+@pytest.mark.parametrize(("region", "wanted"), [("weur", "weur"), ("eeur", "weur"), ("wnam", ""), ("x", "")])
+def test_region_without_a_replica_requests_only_a_nearer_one(region: str, wanted: str) -> None:
+    assert wanted_region(database("shop", on_demand=("apac", "weur")).route, region, Regions()) == wanted
+
+
+def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalReplicas, "_find", lambda *_: pytest.fail("searched for the file"))
+
+    async def case(world: World) -> None:
+        await world.add(database("shop", HOST, OTHER_HOST))
+        await world.nearest("shop")
+        await asyncio.sleep(1)
+        route = await world.caller.route("shop")
+        assert (route.nearest[0], world.caller.near(route)) == ("replica:shop:weur", None)
+
+    in_world(case)
