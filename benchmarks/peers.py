@@ -22,7 +22,7 @@ import grpc.aio as _grpc_aio
 import redis.asyncio as _redis
 
 COPIES = 5
-CONFIRMING = 3
+COMMITTING = 3
 TEXT = "x" * 100
 ACCOUNTS = 100
 TRANSFER_PROCEDURE = """
@@ -78,7 +78,7 @@ class Postgres:
     """A primary and five standbys, of which any three have flushed a commit before it is acknowledged."""
 
     name = "PostgreSQL"
-    setup = f"flushed by the primary and ANY {CONFIRMING} of {COPIES} standbys"
+    setup = f"flushed by the primary and ANY {COMMITTING} of {COPIES} standbys"
 
     def __init__(self, programs: Path, folder: Path) -> None:
         self._programs, self._folder = programs, folder
@@ -98,7 +98,7 @@ class Postgres:
             self._run("pg_basebackup", "-D", self._folder / str(number), "-d", source, "-R", "-c", "fast")
             self._serve(number)
         names = ", ".join(f"s{number}" for number in range(1, COPIES + 1))
-        self._sql(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY {CONFIRMING} ({names})'")
+        self._sql(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY {COMMITTING} ({names})'")
         self._sql("SELECT pg_reload_conf()")
         self._sql("CREATE TABLE t (id bigserial PRIMARY KEY, a bigint, b text)")
         self._sql(f"INSERT INTO t (a, b) VALUES (1, '{TEXT}')")
@@ -188,7 +188,7 @@ class Redis:
 
     name = "Redis"
     setup = (
-        f"flushed by the primary and received by {CONFIRMING} of {COPIES} replicas, which flush it as well"
+        f"flushed by the primary and received by {COMMITTING} of {COPIES} replicas, which flush it as well"
     )
 
     def __init__(self, program: str, folder: Path) -> None:
@@ -212,7 +212,7 @@ class Redis:
         client = self._client(0)
 
         async def write() -> None:
-            both = client.pipeline(transaction=False).set("a", TEXT).execute_command("WAIT", CONFIRMING, 0)
+            both = client.pipeline(transaction=False).set("a", TEXT).execute_command("WAIT", COMMITTING, 0)
             await both.execute()
 
         return write
@@ -248,7 +248,7 @@ class Etcd:
     """Five members, of which any three have flushed a write before it is acknowledged."""
 
     name = "etcd"
-    setup = f"flushed by {CONFIRMING} of {COPIES} members"
+    setup = f"flushed by {COMMITTING} of {COPIES} members"
 
     def __init__(self, program: str, folder: Path) -> None:
         self._program, self._folder = program, folder

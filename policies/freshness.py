@@ -50,7 +50,7 @@ class Trail:
 
         To 1, 2 or 5 seconds, 10, 20, and so on: routers are told of a change and not of every second.
         """
-        beyond = next((seen for seen, confirmed in self._samples if confirmed > bookmark), now)
+        beyond = next((seen for seen, committed in self._samples if committed > bookmark), now)
         return 1000 * rounded_up(now - beyond) if now - beyond >= 1 else 0.0
 
 

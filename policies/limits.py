@@ -43,15 +43,15 @@ FOLLOWERS = 5
 """Number of durability followers per database. A majority of them is a quorum."""
 FOLLOWER_NODES = 64
 """Maximum number of nodes that run a durability follower."""
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 APPEND_BYTES = 1 << 20
 """Pieces that travel in one append message; one piece always may."""
 PEER_INFLIGHT_BYTES = 8 << 20
-REPLICA_AHEAD_PIECES = 64
+REPLICA_AHEAD_CHUNKS = 64
 """A replica gets pieces together with their confirmation, unless more than so many wait for it."""
 WINDOW_BYTES = 32 << 20
 """Recent pieces that a leader keeps in memory for peers that are behind."""
-UNCONFIRMED_ENTRIES = 4096
+UNCOMMITTED_ENTRIES = 4096
 READ_BYTES = 4 << 20
 LEASE_SECONDS = 2.0
 """The shortest lease that an operator can set. Heartbeats and failure detection are sized for it."""
@@ -75,7 +75,7 @@ EVIDENCE_SECONDS = 3.0
 SKIPPED_EPOCHS_LEAST = 256
 SKIPPED_EPOCHS_MOST = 1280
 """The fewest and most epochs that it skips if it stops waiting. The absent members may have seen those epochs."""
-REMEMBERED_PLACES = 65_536
+REMEMBERED_POSITIONS = 65_536
 """Entries of which a copy remembers the digest, to judge bookmarks exactly."""
 REMEMBERED_EPOCHS = 1000
 """Reigns of which a log tells where they began, to judge older ones."""
@@ -102,9 +102,9 @@ READ_ATTEMPTS = 2
 """Copies that have a read which they do not answer: one that hangs them must not be handed to all."""
 GATHERING_SECONDS = 0.008
 """Longest time that a write waits for others to join its group commit, while earlier entries wait for a quorum."""
-TOGETHER_QUERIES = 64
+GROUP_COMMIT_QUERIES = 64
 """Maximum number of queries in a group commit."""
-TOGETHER_BYTES = 16 << 20
+GROUP_COMMIT_BYTES = 16 << 20
 """Maximum total size of the results of a group commit."""
 SLOW_SECONDS = 0.05
 """Run time after which a query leaves the event loop, the express read connection or a group commit, and restarts."""
@@ -437,7 +437,7 @@ COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
 
 # Connections
-FRAME_BYTES = (1 << 20) + PIECE_BYTES + APPEND_BYTES + RESULT_BYTES
+FRAME_BYTES = (1 << 20) + CHUNK_BYTES + APPEND_BYTES + RESULT_BYTES
 HELLO_BYTES = 4096
 """Longest frame before both sides have proven their key."""
 HELLO_SECONDS = 5.0
@@ -550,11 +550,11 @@ FAN_OUT_MAX_DATABASES = 256
 
 assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
-assert PIECE_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= WINDOW_BYTES
-assert READ_BYTES >= PIECE_BYTES
+assert CHUNK_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= WINDOW_BYTES
+assert READ_BYTES >= CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
-assert UNCONFIRMED_ENTRIES < CONNECTION_REQUESTS
+assert UNCOMMITTED_ENTRIES < CONNECTION_REQUESTS
 assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= OUTGOING_BYTES
-assert COLD_BLOCK_BYTES + PIECE_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
+assert COLD_BLOCK_BYTES + CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
 assert COLD_RUN_SECONDS * 2 < COLD_GRACE_SECONDS <= COLD_RETENTION_SECONDS

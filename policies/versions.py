@@ -14,7 +14,7 @@ DATA_FORMAT: Final = 4
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 6
+PROTOCOL: Final = 7
 """The version of the messages and actor calls between processes. All processes of a cluster must have the same."""
 
 

@@ -486,10 +486,11 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
     """
     base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
     founding = {
-        one.follower: m.Found(record.registry_id, one.incarnation, members, base) for one in members.current
+        one.follower: m.Bootstrap(record.registry_id, one.incarnation, members, base)
+        for one in members.current
     }
     told = _answers({name: started[name] for name in founding if name in started}, founding)
-    founded = sum(isinstance(one, m.Founded) for one in told)
+    founded = sum(isinstance(one, m.Bootstrapped) for one in told)
     if founded >= majority(len(founding)):
         return
     data_format.check_followers(told)
@@ -504,6 +505,6 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
         )
 
 
-def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Found | m.Inspect]) -> list[object]:
+def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.Inspect]) -> list[object]:
     calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]
     return [decode_payload(answer) for answer in ray_actors.answered(calls)]

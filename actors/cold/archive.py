@@ -94,17 +94,17 @@ class Archive:
         """The snapshot that the archive of a database that is no fork begins with, held; the same at each call."""
         return write_snapshot(self.store, EmptySource(self.database_id), None, run)
 
-    def upload(self, after: Bookmark, pieces: Sequence[bytes]) -> SegmentName:
+    def upload(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
         """Upload a segment as `append` does, and return its name."""
-        return self.append(after, pieces).name
+        return self.append(after, chunks).name
 
-    def append(self, after: Bookmark, pieces: Sequence[bytes]) -> Contents:
+    def append(self, after: Bookmark, chunks: Sequence[bytes]) -> Contents:
         """The segment of these confirmed pieces behind `after`, held: written, durable, and read back whole.
 
         `after` is a place that is held already. What is there under that name and damaged is replaced. Raises what the
         store raises, and `Corrupt` if the pieces do not follow `after`.
         """
-        segment = cut(self.database_id, after, pieces)
+        segment = cut(self.database_id, after, chunks)
         self.store.put(str(segment.name), segment.data)
         try:
             return self.reader.verified(segment.name)
@@ -228,7 +228,7 @@ class Archive:
     def _held(self, manifest: Manifest, chain: Chain, sizes: dict[str, int]) -> Held:
         last = self.last_whole(chain.steps)
         state = manifest.state
-        newest = Moment(last.place, last.time_us) if last else Moment(state.bookmark, state.time_us)
+        newest = Moment(last.position, last.time_us) if last else Moment(state.bookmark, state.time_us)
         size = sum(sizes[str(step.segment)] for step in chain.steps)
         return Held(newest, manifest, chain, size + manifest.tail_bytes)
 
@@ -254,7 +254,7 @@ class Archive:
         if chain is None or not chain.steps:
             return chain if start == goal else None
         last = self.last_whole(chain.steps[-1:])
-        return chain if last and last.place == goal else None
+        return chain if last and last.position == goal else None
 
 
 def without_prefix(summary: str) -> str:

@@ -71,7 +71,7 @@ def _follow(archive: Archive, generation: Generation, goal: Bookmark, chain: Cha
     reader = SegmentReader(archive.store)
     with Replay(generation, goal) as replay:
         for step in chain.steps:
-            for encoded in reader.pieces(step.segment, step.after, step.last):
+            for encoded in reader.chunks(step.segment, step.after, step.last):
                 replay.write(encoded)
     return generation
 

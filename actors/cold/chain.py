@@ -55,7 +55,7 @@ class Segments:
     def __init__(self, names: Iterable[SegmentName], look: Look) -> None:
         self._look = look
         self.damaged: dict[SegmentName, str] = {}
-        self._places: dict[SegmentName, frozenset[bytes]] = {}
+        self._positions: dict[SegmentName, frozenset[bytes]] = {}
         self._names = sorted(names, key=lambda one: (one.after.epoch, one.after.sequence, one.reach))
         self._starts = [(one.after.epoch, one.after.sequence) for one in self._names]
         self._farthest = list(accumulate((one.reach[:2] for one in self._names), max))
@@ -90,53 +90,53 @@ class Segments:
                     best, reach = step.last, end
         return _walked(start, best, came, reach), False
 
-    def _steps(self, place: Bookmark, goal: Bookmark | None) -> list[tuple[Step, Reach]]:
-        """The steps from `place`, none beyond the goal, the farthest last."""
+    def _steps(self, position: Bookmark, goal: Bookmark | None) -> list[tuple[Step, Reach]]:
+        """The steps from `position`, none beyond the goal, the farthest last."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
         found: list[tuple[Step, Reach]] = []
-        for name in self._around(place):
-            if name.last.digest == place.digest or not self._has(name, place):
+        for name in self._around(position):
+            if name.last.digest == position.digest or not self._has(name, position):
                 continue
-            stops = [(name.last, name.reach), *self._inside(name, place)]
+            stops = [(name.last, name.reach), *self._inside(name, position)]
             if goal and limit and name.reach >= limit and self._has(name, goal):
                 stops.append((goal, limit))
-            found += [(Step(name, place, one), end) for one, end in stops if not limit or end <= limit]
+            found += [(Step(name, position, one), end) for one, end in stops if not limit or end <= limit]
         return sorted(found, key=lambda one: one[1])
 
-    def _around(self, place: Bookmark) -> Iterable[SegmentName]:
-        """Segments that begin at or before `place` and end at or beyond it. Where none overlap that is one or two."""
-        here = (place.epoch, place.sequence)
+    def _around(self, position: Bookmark) -> Iterable[SegmentName]:
+        """Segments that begin at or before `position` and end at or beyond it. Without overlaps, at most two."""
+        here = (position.epoch, position.sequence)
         at = bisect_right(self._starts, here) - 1
         while at >= 0 and self._farthest[at] >= here:
             if self._names[at].reach[:2] >= here:
                 yield self._names[at]
             at -= 1
 
-    def _inside(self, name: SegmentName, place: Bookmark) -> Iterable[tuple[Bookmark, Reach]]:
-        """Places inside a segment, behind `place`, that other segments begin at. Where none overlap there are none."""
-        first = bisect_left(self._starts, (place.epoch, place.sequence))
+    def _inside(self, name: SegmentName, position: Bookmark) -> Iterable[tuple[Bookmark, Reach]]:
+        """Places inside a segment, behind `position`, that other segments begin at."""
+        first = bisect_left(self._starts, (position.epoch, position.sequence))
         end = bisect_right(self._starts, name.reach[:2])
         starts = {one.after.digest: one.after for one in self._names[first:end]}
-        for digest in (place.digest, name.after.digest, name.last.digest):
+        for digest in (position.digest, name.after.digest, name.last.digest):
             starts.pop(digest, None)
-        if not starts or not self._has(name, place, look=True):
+        if not starts or not self._has(name, position, look=True):
             return
         contents = self._look(name)
-        for entry in contents.entries[contents.index(place) :]:
-            if entry.place.digest in starts:
-                yield entry.place, (entry.place.epoch, entry.place.sequence, entry.last)
+        for entry in contents.entries[contents.index(position) :]:
+            if entry.position.digest in starts:
+                yield entry.position, (entry.position.epoch, entry.position.sequence, entry.last)
 
-    def _has(self, name: SegmentName, place: Bookmark, *, look: bool = False) -> bool:
-        if not look and place.digest in (name.after.digest, name.last.digest):
+    def _has(self, name: SegmentName, position: Bookmark, *, look: bool = False) -> bool:
+        if not look and position.digest in (name.after.digest, name.last.digest):
             return True
         try:
-            if name not in self._places:
+            if name not in self._positions:
                 contents = self._look(name)
                 if len(contents.entries) > _FEW:
-                    return contents.index(place) is not None
-                places = (contents.after, *(one.place for one in contents.entries))
-                self._places[name] = frozenset(one.digest for one in places)
-            return place.digest in self._places[name]
+                    return contents.index(position) is not None
+                positions = (contents.after, *(one.position for one in contents.entries))
+                self._positions[name] = frozenset(one.digest for one in positions)
+            return position.digest in self._positions[name]
         except Corrupt as error:
             self.damaged[name] = error.summary
             return False

@@ -88,9 +88,9 @@ def noted(name: str) -> float:
     return float(_time(name.rpartition("/")[2], name))
 
 
-def from_sequence(place: Bookmark) -> str:
+def from_sequence(position: Bookmark) -> str:
     """A text that comes before all names of what ends at that entry or later, and after all names before it."""
-    return str(place)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
+    return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
 
 class SegmentName(msgspec.Struct, frozen=True):

@@ -18,7 +18,7 @@ from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store, fetch_small
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark, origin
@@ -145,8 +145,8 @@ def begin_again(archive: Archive, rebuilt: Rebuilt, run: Run) -> None:
 
 def rebuilt_base(rebuilt: Rebuilt, members: Members) -> Base:
     """Where the followers' logs begin: behind the entry of `begin_again`."""
-    place = _first(rebuilt).place
-    return Base(place, members, (*rebuilt.epochs, (place.epoch, place.sequence)), rebuilt.time_us)
+    position = _first(rebuilt).position
+    return Base(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
 def history_of(archive: Archive) -> History | None:
@@ -158,7 +158,7 @@ def history_of(archive: Archive) -> History | None:
         return None
 
 
-def _first(rebuilt: Rebuilt) -> Made:
+def _first(rebuilt: Rebuilt) -> NewChunk:
     after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
     return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty(version=rebuilt.piece_version)
 
@@ -172,6 +172,6 @@ def _epochs(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:
             continue  # nothing is read for it: there may be thousands
         contents = archive.reader.contents(step.segment)
         for entry in contents.entries[contents.index(step.after) : contents.index(step.last)]:
-            if entry.place.sequence <= end and (not found or found[-1][0] < entry.place.epoch):
-                found.append((entry.place.epoch, entry.place.sequence))
+            if entry.position.sequence <= end and (not found or found[-1][0] < entry.position.epoch):
+                found.append((entry.position.epoch, entry.position.sequence))
     return tuple(found)

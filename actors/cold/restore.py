@@ -20,7 +20,7 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import Running
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_chunk
-from raylite.actors.core.chunk import Piece, decode_header, decode_pages, describe, notes_of, runs
+from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, notes_of, runs
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.log_index import note_epoch
 from raylite.actors.platform import machine
@@ -84,7 +84,7 @@ class _Writing:
     def __init__(self, archive: Archive, plan: Plan, files: Files, descriptor: int) -> None:
         self._archive, self._plan, self._files, self._descriptor = archive, plan, files, descriptor
         state = plan.manifest.state
-        self._place = state.bookmark
+        self._position = state.bookmark
         self._time_us = state.time_us
         self._pages = 0
         self._epochs = list(state.epochs)
@@ -102,13 +102,13 @@ class _Writing:
                 str(state.name),
                 f"snapshot has {self._pages} pages, expected {state.database_pages}",
             )
-        self._place = state.bookmark
-        for where, pieces in self._read(self._plan.chain.steps):
-            for encoded in pieces:
-                self._note(self._write_piece(encoded, where), notes_of(decode_header(encoded)[0]))
+        self._position = state.bookmark
+        for where, chunks in self._read(self._plan.chain.steps):
+            for encoded in chunks:
+                self._note(self._write_chunk(encoded, where), notes_of(decode_header(encoded)[0]))
         self._check()
         return State(
-            state.database_id, self._place, self._time_us, self._pages, PAGE_SIZE, tuple(self._epochs),
+            state.database_id, self._position, self._time_us, self._pages, PAGE_SIZE, tuple(self._epochs),
             self._members, self._keys.encode(),
         )  # fmt: skip
 
@@ -119,54 +119,54 @@ class _Writing:
             self._pages += len(pages) // PAGE_SIZE
 
     def _write_tail(self, tail: Tail) -> None:
-        self._place = tail.after
-        for where, pieces in self._read(_steps(tail)):
-            for encoded in pieces:
-                self._write_piece(encoded, where)
-        if self._place.digest != tail.last.digest:
+        self._position = tail.after
+        for where, chunks in self._read(_steps(tail)):
+            for encoded in chunks:
+                self._write_chunk(encoded, where)
+        if self._position.digest != tail.last.digest:
             raise Corrupt("cold storage", tail.segments[-1], f"log segment does not end at {tail.last}")
 
     def _read(self, steps: Iterable[Step]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
 
         def read(step: Step) -> tuple[str, list[bytes]]:
-            pieces = SegmentReader(store).pieces(step.segment, step.after, step.last)
-            return str(step.segment), list(pieces)
+            chunks = SegmentReader(store).chunks(step.segment, step.after, step.last)
+            return str(step.segment), list(chunks)
 
         return ahead(read, steps)
 
-    def _write_piece(self, encoded: bytes, where: str) -> Piece:
-        piece = describe(self._place, encoded)
-        self._place = piece.place
+    def _write_chunk(self, encoded: bytes, where: str) -> Chunk:
+        chunk = describe(self._position, encoded)
+        self._position = chunk.position
         try:
             header, pages = decode_pages(encoded)
         except Corrupt as error:
             raise Corrupt("cold storage", where, error.reason) from error
         if pages.numbers and header.page_size != PAGE_SIZE:
-            raise Corrupt("cold storage", where, f"log entry {piece.place} has an unexpected page size")
+            raise Corrupt("cold storage", where, f"log entry {chunk.position} has an unexpected page size")
         for number, contents in runs(pages):
             self._files.pwrite(self._descriptor, contents, (number - 1) * PAGE_SIZE)
         if header.last and header.database_pages:
             self._pages = header.database_pages
             self._files.truncate(self._descriptor, self._pages * PAGE_SIZE)
-        return piece
+        return chunk
 
-    def _note(self, piece: Piece, note: bytes) -> None:
+    def _note(self, chunk: Chunk, note: bytes) -> None:
         """What the database's own log says besides pages."""
-        self._keys.add(piece.place.sequence, note)
-        self._time_us = piece.time_us
-        if not self._epochs or self._epochs[-1][0] != piece.place.epoch:
-            note_epoch(self._epochs, piece.place)
-        self._members = piece.members or self._members
+        self._keys.add(chunk.position.sequence, note)
+        self._time_us = chunk.time_us
+        if not self._epochs or self._epochs[-1][0] != chunk.position.epoch:
+            note_epoch(self._epochs, chunk.position)
+        self._members = chunk.members or self._members
 
     def _check(self) -> None:
         """The last entry is there whole, and what was written begins as a database does."""
         goal = self._plan.goal
-        if self._place.digest != goal.digest:
+        if self._position.digest != goal.digest:
             raise Corrupt(
                 "cold storage",
                 f"history up to bookmark {goal}",
-                f"the restore ended at a different bookmark, {self._place}",
+                f"the restore ended at a different bookmark, {self._position}",
             )
         head = self._files.pread(self._descriptor, len(_MAGIC), 0)
         size = self._files.size(self._descriptor)
@@ -179,12 +179,12 @@ class _Writing:
 
 
 def _steps(tail: Tail) -> Iterator[Step]:
-    place = tail.after
+    position = tail.after
     for text in tail.segments:
         name = SegmentName.parse(text)
         last = tail.last if text == tail.segments[-1] else name.last
-        yield Step(name, place, last)
-        place = last
+        yield Step(name, position, last)
+        position = last
 
 
 S = TypeVar("S")

@@ -30,7 +30,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: it completes its entry; database_pages: size of the database after that, 0 for an entry without pages.
     """
 
-    place: Bookmark
+    position: Bookmark
     number: int
     last: bool
     time_us: int
@@ -62,13 +62,15 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
     def name(self) -> SegmentName:
         """The name that says what these contents are."""
         last = self.entries[-1]
-        return SegmentName(self.database_id, self.after, last.place, last.time_us, last.last)
+        return SegmentName(self.database_id, self.after, last.position, last.time_us, last.last)
 
-    def index(self, place: Bookmark) -> int | None:
-        """How many pieces lie up to `place`: 0 for `after`; None if it is no place of this segment."""
-        if place.digest == self.after.digest:
+    def index(self, position: Bookmark) -> int | None:
+        """How many pieces lie up to `position`: 0 for `after`; None if it is no place of this segment."""
+        if position.digest == self.after.digest:
             return 0
-        return next((n for n, one in enumerate(self.entries, 1) if one.place.digest == place.digest), None)
+        return next(
+            (n for n, one in enumerate(self.entries, 1) if one.position.digest == position.digest), None
+        )
 
     def validate(self, where: str) -> None:
         """Raises `Corrupt` unless all of it fits together, as it does in what `cut` writes."""
@@ -90,7 +92,7 @@ class Segment(msgspec.Struct, frozen=True):
     contents: Contents
 
 
-def cut(database_id: str, after: Bookmark, pieces: Sequence[bytes]) -> Segment:
+def cut(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -> Segment:
     """The segment of these pieces, of which there is one at least, behind `after`.
 
     Raises `Corrupt` if they do not follow each other. The same pieces give the same name wherever they are cut.
@@ -98,12 +100,12 @@ def cut(database_id: str, after: Bookmark, pieces: Sequence[bytes]) -> Segment:
     entries: list[Entry] = []
     blocks: list[Block] = []
     frames: list[bytes] = []
-    place, offset = after, 0
-    for block, group in enumerate(_groups(pieces)):
+    position, offset = after, 0
+    for block, group in enumerate(_groups(chunks)):
         at = 0
         for encoded in group:
-            entries.append(_entry(place, encoded, block, at))
-            place, at = entries[-1].place, at + len(encoded)
+            entries.append(_entry(position, encoded, block, at))
+            position, at = entries[-1].position, at + len(encoded)
         frames.append(pack(b"".join(group)))
         blocks.append(Block(offset, len(frames[-1]), at, check(frames[-1])))
         offset += len(frames[-1])
@@ -123,7 +125,7 @@ def decode(data: bytes, where: str) -> tuple[Contents, list[bytes]]:
             "cold storage", where, f"the log segment's size ({len(data)} bytes) does not match its index"
         )
     frames = [data[first + one.offset : first + one.offset + one.size] for one in contents.blocks]
-    return contents, list(pieces_of(contents, 0, len(contents.entries), frames, where))
+    return contents, list(chunks_of(contents, 0, len(contents.entries), frames, where))
 
 
 def decode_contents(data: bytes, where: str) -> tuple[Contents, int]:
@@ -133,7 +135,7 @@ def decode_contents(data: bytes, where: str) -> tuple[Contents, int]:
     return contents, size
 
 
-def pieces_of(
+def chunks_of(
     contents: Contents, first: int, end: int, frames: Sequence[bytes], where: str
 ) -> Iterator[bytes]:
     """Pieces `first` to `end` (not included), each verified by the running digest.
@@ -141,7 +143,7 @@ def pieces_of(
     frames: those of the blocks from that of the first piece on. Raises `Corrupt` for any damage.
     """
     base = contents.entries[first].block
-    place = contents.entries[first - 1].place if first else contents.after
+    position = contents.entries[first - 1].position if first else contents.after
     opened, raw = -1, b""
     for entry in contents.entries[first:end]:
         if entry.block != opened:
@@ -151,15 +153,15 @@ def pieces_of(
                 raise Corrupt("cold storage", where, f"checksum mismatch in block {entry.block}")
             raw = unpack(frame, block.raw, where)
         encoded = raw[entry.offset : entry.offset + entry.size]
-        _check_piece(place, encoded, entry, where)
-        place = entry.place
+        _check_chunk(position, encoded, entry, where)
+        position = entry.position
         yield encoded
 
 
-def _groups(pieces: Sequence[bytes]) -> Iterator[list[bytes]]:
+def _groups(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
     group: list[bytes] = []
     size = 0
-    for one in pieces:
+    for one in chunks:
         if group and size + len(one) > COLD_BLOCK_BYTES:
             yield group
             group, size = [], 0
@@ -171,14 +173,14 @@ def _groups(pieces: Sequence[bytes]) -> Iterator[list[bytes]]:
 
 def _entry(previous: Bookmark, encoded: bytes, block: int, offset: int) -> Entry:
     header, _ = decode_header(encoded)
-    place = describe(previous, encoded).place
+    position = describe(previous, encoded).position
     return Entry(
-        place, header.number, header.last, header.time_us, header.page_size, header.database_pages,
+        position, header.number, header.last, header.time_us, header.page_size, header.database_pages,
         block, offset, len(encoded),
     )  # fmt: skip
 
 
-def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -> None:
+def _check_chunk(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -> None:
     check_version(encoded, f"a log entry in cold storage object {where}")
     try:
         found = _entry(previous, encoded, entry.block, entry.offset)
@@ -186,22 +188,22 @@ def _check_piece(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -
         raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
     if found != entry:
         raise Corrupt(
-            "cold storage", where, f"log entry {entry.place} does not match the log segment's index"
+            "cold storage", where, f"log entry {entry.position} does not match the log segment's index"
         )
 
 
 def _follows(contents: Contents) -> bool:
     """Whether places can be those of one log, as far as that shows without the pieces."""
-    places = [contents.after, *(one.place for one in contents.entries)]
+    positions = [contents.after, *(one.position for one in contents.entries)]
     history = origin(contents.database_id).history
     shaped = all(
         one.history == history and len(one.history) == HISTORY_BYTES and len(one.digest) == DIGEST_BYTES
         and 0 <= one.epoch < 1 << 32 and 0 <= one.sequence < 1 << 64
-        for one in places
+        for one in positions
     )  # fmt: skip
     ascending = all(
         old.epoch <= new.epoch and old.sequence <= new.sequence <= old.sequence + 1
-        for old, new in pairwise(places)
+        for old, new in pairwise(positions)
     )
     times = [one.time_us for one in contents.entries]
     return shaped and ascending and all(old <= new for old, new in pairwise([0, *times]))

@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.actors.cold.codec import sealed_bytes
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.segment import MAGIC, Contents, decode, decode_contents, pieces_of
+from raylite.actors.cold.segment import MAGIC, Contents, chunks_of, decode, decode_contents
 from raylite.actors.cold.store import Store, fetch, fetch_small
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
@@ -37,7 +37,7 @@ class SegmentReader:
         """What the segment holds; raises `Corrupt` if it is gone, damaged, or not what its name says."""
         return self._open(name).contents
 
-    def pieces(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
+    def chunks(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
         """Its pieces behind `after` up to `last`, each verified by the running digest from `after` on.
 
         Reads only the frames that they are in. Raises `Corrupt` as `contents`, or if it has no such places.
@@ -59,7 +59,7 @@ class SegmentReader:
         if len(data) < stop - base:
             data = fetch(self._store, str(name), known.first + base, stop - base)
         frames = [data[one.offset - base : one.offset - base + one.size] for one in blocks]
-        yield from pieces_of(contents, first, end, frames, str(name))
+        yield from chunks_of(contents, first, end, frames, str(name))
 
     def verified(self, name: SegmentName) -> Contents:
         """What the segment holds, once every byte of it was read and fits; raises `Corrupt` otherwise."""

@@ -91,7 +91,7 @@ def _within(archive: Archive, name: SnapshotName, chain: Chain, time_us: int) ->
     ended = [n for n, step in enumerate(chain.steps, 1) if step.segment.last_us <= time_us]
     found = archive.last_whole(chain.steps[: ended[-1] + 1 if ended else 1], time_us)
     if found:
-        return Moment(found.place, found.time_us)
+        return Moment(found.position, found.time_us)
     return Moment(name.bookmark, name.time_us) if name.bookmark.sequence else None
 
 
@@ -101,7 +101,7 @@ def _oldest(archive: Archive, name: SnapshotName, chain: Chain) -> Moment:
         for step in chain.steps:
             for entry in archive.reader.contents(step.segment).entries:
                 if entry.last:
-                    return Moment(entry.place, entry.time_us)
+                    return Moment(entry.position, entry.time_us)
     return Moment(name.bookmark, name.time_us)
 
 

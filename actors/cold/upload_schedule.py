@@ -70,17 +70,17 @@ class Uploading:
         self._problem = ""
         self._start_at = 0.0
 
-    def confirmed(self, size: int, now: float) -> None:
+    def committed(self, size: int, now: float) -> None:
         """More is confirmed, `size` bytes of pieces."""
         self.waiting_bytes += size
         self._since_bytes += size
         self._since = now if self._since is None else self._since
         self._oldest = now if self._oldest is None else self._oldest
 
-    def hurry(self, place: Bookmark) -> None:
-        """Upload everything up to the confirmed entry `place` now, however little: for a fork, or before a stop."""
-        if not self.covers(place):
-            self._hurry = place
+    def hurry(self, position: Bookmark) -> None:
+        """Upload everything up to the confirmed entry `position` now, however little: for a fork, or before a stop."""
+        if not self.covers(position):
+            self._hurry = position
 
     def defer(self, until: float) -> None:
         """Do not inspect the archive before `until`, unless an upload becomes urgent."""
@@ -169,10 +169,10 @@ class Uploading:
         waited = 0.0 if self._oldest is None else now - self._oldest
         return UploadState(str(self.held or ""), self.waiting_bytes, waited, self._problem)
 
-    def covers(self, place: Bookmark) -> bool:
+    def covers(self, position: Bookmark) -> bool:
         """Whether all up to that confirmed entry is held."""
         held = self.held
-        return held is not None and (held.epoch, held.sequence) >= (place.epoch, place.sequence)
+        return held is not None and (held.epoch, held.sequence) >= (position.epoch, position.sequence)
 
     def _succeed(self) -> None:
         self._under_way = False

@@ -45,7 +45,7 @@ class Source(Protocol):
         """The newest confirmed entry."""
         ...
 
-    async def has(self, place: Bookmark) -> bool:
+    async def has(self, position: Bookmark) -> bool:
         """Whether this is a place of the log, as far as that can still be told."""
         ...
 
@@ -101,10 +101,10 @@ class Uploader:
         self._moved = asyncio.Event()
         self._last_us = self._lacked = 0
 
-    def confirmed(self, size: int) -> None:
+    def committed(self, size: int) -> None:
         """More is confirmed, `size` bytes of pieces. Costs next to nothing."""
         before = self.core.next_at()
-        self.core.confirmed(size, self._ground.now())
+        self.core.committed(size, self._ground.now())
         if self.core.next_at() != before:
             self._wake.set()
 
@@ -148,13 +148,13 @@ class Uploader:
             seconds = None if at is None else max(0.0, at - self._ground.now())
             await _set_within(self._wake, seconds)
 
-    async def flush(self, place: Bookmark, seconds: float) -> None:
-        """Returns once everything up to the confirmed entry `place` is held; `run` does the work.
+    async def flush(self, position: Bookmark, seconds: float) -> None:
+        """Returns once everything up to the confirmed entry `position` is held; `run` does the work.
 
         Raises `Unreachable` with the state's problem after `seconds`, or at once if the archive has another history.
         """
         end = self._ground.now() + seconds
-        while not self.core.covers(place):
+        while not self.core.covers(position):
             left = end - self._ground.now()
             if left <= 0 or self.foreign is not None:
                 what = f"cold storage {self._archive.store.address}"
@@ -162,7 +162,7 @@ class Uploader:
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
                 raise Unreachable(what, problem, advice)
-            self.core.hurry(place)
+            self.core.hurry(position)
             self._wake.set()
             self._moved.clear()
             await _set_within(self._moved, left)
@@ -233,13 +233,13 @@ class Uploader:
     async def _cut(self, todo: Cut) -> None:
         try:
             try:
-                found, drained = await self._pieces(todo)
+                found, drained = await self._chunks(todo)
             except Corrupt:
                 if self.core.held in (None, todo.after):
                     raise
                 # What it is inside of came to nothing.
                 todo = msgspec.structs.replace(todo, after=self.core.held)
-                found, drained = await self._pieces(todo)
+                found, drained = await self._chunks(todo)
         except Corrupt:
             self._lacked += 1
             if self._lacked >= COLD_LACKED:
@@ -249,59 +249,59 @@ class Uploader:
         if not found:
             self.core.uploaded(todo.after, None, 0, drained=drained)
             return
-        pieces, contents = await self._ground.work(partial(self._upload, todo.after, found))
-        drained = drained and len(pieces) == len(found)
+        chunks, contents = await self._ground.work(partial(self._upload, todo.after, found))
+        drained = drained and len(chunks) == len(found)
         self._last_us = contents.entries[-1].time_us
-        whole = next((one.place for one in reversed(contents.entries) if one.last), None)
-        size = sum(map(len, pieces))
-        self.core.uploaded(contents.entries[-1].place, whole, size, drained=drained)
+        whole = next((one.position for one in reversed(contents.entries) if one.last), None)
+        size = sum(map(len, chunks))
+        self.core.uploaded(contents.entries[-1].position, whole, size, drained=drained)
         if whole is not None:
             self._on_held(whole)
 
     def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], Contents]:
-        pieces = until_set_back(found, self._last_us)
-        return pieces, self._archive.append(after, pieces)
+        chunks = until_set_back(found, self._last_us)
+        return chunks, self._archive.append(after, chunks)
 
-    async def _pieces(self, todo: Cut) -> tuple[list[bytes], bool]:
+    async def _chunks(self, todo: Cut) -> tuple[list[bytes], bool]:
         """Pieces for one segment, and whether these are all that was confirmed when this began.
 
         No more than that: writers may go on for ever, and what is read waits here meanwhile.
         """
-        pieces: list[bytes] = []
-        place, size, end = todo.after, 0, self._source.newest()
+        chunks: list[bytes] = []
+        position, size, end = todo.after, 0, self._source.newest()
         while size < todo.limit:
             try:
-                more = await self._source.read(place, todo.limit - size)
+                more = await self._source.read(position, todo.limit - size)
             except Unreachable:
-                if not pieces:
+                if not chunks:
                     raise
-                return pieces, False  # what there is so far is worth a segment
+                return chunks, False  # what there is so far is worth a segment
             if not more:
-                return pieces, True
-            pieces += more
+                return chunks, True
+            chunks += more
             size += sum(map(len, more))
-            place = await self._ground.work(partial(_end, place, more))
-            if place == end or place.sequence > end.sequence:
-                return pieces, True
-        return pieces, False
+            position = await self._ground.work(partial(_end, position, more))
+            if position == end or position.sequence > end.sequence:
+                return chunks, True
+        return chunks, False
 
 
-def until_set_back(pieces: list[bytes], last_us: int) -> list[bytes]:
+def until_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
     """The first of these pieces, none with a time below that of the one before: a segment has no others.
 
     If the first of them is itself behind `last_us`, the time of what is held, only its entry: so that the name of a
     segment shows it.
     """
-    headers = [decode_header(piece)[0] for piece in pieces]
+    headers = [decode_header(chunk)[0] for chunk in chunks]
     was_set_back = headers[0].time_us < last_us
     for count, (one, following) in enumerate(pairwise(headers), 1):
         if following.time_us < one.time_us or (was_set_back and following.sequence != headers[0].sequence):
-            return pieces[:count]
-    return pieces
+            return chunks[:count]
+    return chunks
 
 
-def _end(after: Bookmark, pieces: list[bytes]) -> Bookmark:
-    return describe_all(after, pieces)[-1].place
+def _end(after: Bookmark, chunks: list[bytes]) -> Bookmark:
+    return describe_all(after, chunks)[-1].position
 
 
 async def _set_within(event: asyncio.Event, seconds: float | None) -> None:

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_index import Base
 from raylite.actors.core.progress import Peer, State
-from raylite.actors.core.quorum import Confirmation
+from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.sending import Ship, Shipping
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
@@ -34,9 +34,9 @@ class Forward(msgspec.Struct, frozen=True):
     peer: str
     number: int
     previous: Bookmark
-    pieces: Sequence[bytes]
-    place: Bookmark
-    confirmed: Bookmark
+    chunks: Sequence[bytes]
+    position: Bookmark
+    committed: Bookmark
 
 
 class Rebase(msgspec.Struct, frozen=True):
@@ -51,10 +51,10 @@ class CatchingUp:
     """Chooses the follower to read from, and checks which of its pieces are safe to forward."""
 
     def __init__(
-        self, window: Window, peers: dict[str, Peer], confirmation: Confirmation, shipping: Shipping
+        self, window: Window, peers: dict[str, Peer], commit_index: CommitIndex, shipping: Shipping
     ) -> None:
         self._window, self._peers = window, peers
-        self._confirmation, self._shipping = confirmation, shipping
+        self._commit_index, self._shipping = commit_index, shipping
 
     def begin(self, peer: Peer, after: Bookmark, now: float) -> list[Fetch]:
         """Fetch the pieces that follow `after` for this peer. If there is no source, the next tick retries."""
@@ -73,33 +73,33 @@ class CatchingUp:
             for peer in self._peers.values()
             if peer.state is State.STREAMING and peer.next < self._window.first
         ]
-        return [fetch for peer in behind for fetch in self.begin(peer, peer.next_place, now)]
+        return [fetch for peer in behind for fetch in self.begin(peer, peer.next_position, now)]
 
     def go_on(self, peer: Peer, reply: m.Appended, now: float) -> list[Fetch]:
         """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
         probed = peer.state is State.PROBING and peer.expects(reply.number)
-        if probed or (peer.state is State.CATCHING_UP and reply.place == peer.sent):
-            return self.begin(peer, reply.place, now)
+        if probed or (peer.state is State.CATCHING_UP and reply.position == peer.sent):
+            return self.begin(peer, reply.position, now)
         return []
 
-    def forward(self, peer: Peer, reply: m.Pieces, pieces: Sequence[Piece], now: float) -> list[Forward]:
+    def forward(self, peer: Peer, reply: m.Chunks, chunks: Sequence[Chunk], now: float) -> list[Forward]:
         """Forward the fetched pieces that are known to belong to this leader's log."""
         count = next(
-            (i for i, piece in enumerate(pieces) if not self.is_own(piece.place, peer.agreed)), len(pieces)
+            (i for i, chunk in enumerate(chunks) if not self.is_own(chunk.position, peer.agreed)), len(chunks)
         )
         if count == 0:
             peer.stall()
             return []
         self._shipping.number += 1
-        number, place = self._shipping.number, pieces[count - 1].place
-        peer.sends_fetched(number, place, now)
-        mark = self._mark(pieces[:count])
-        return [Forward(peer.id, number, reply.after, reply.pieces[:count], place, mark)]
+        number, position = self._shipping.number, chunks[count - 1].position
+        peer.sends_fetched(number, position, now)
+        mark = self._mark(chunks[:count])
+        return [Forward(peer.id, number, reply.after, reply.chunks[:count], position, mark)]
 
     def rebase(self, peer: Peer, base: Base, now: float) -> list[Rebase]:
         """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
         self._shipping.number += 1
-        peer.sends_fetched(self._shipping.number, base.place, now)
+        peer.sends_fetched(self._shipping.number, base.position, now)
         return [Rebase(peer.id, self._shipping.number, base)]
 
     def rebased(self, peer: Peer, reply: m.Rebased, now: float) -> Sequence[Fetch | Ship]:
@@ -107,17 +107,17 @@ class CatchingUp:
         if peer.state is not State.CATCHING_UP or not peer.expects(reply.number):
             return []
         peer.heard(now)
-        ordinal = self._window.find(reply.place)
+        ordinal = self._window.find(reply.position)
         if ordinal is None:
-            return self.begin(peer, reply.place, now)
-        peer.stream_from(ordinal, reply.place)
+            return self.begin(peer, reply.position, now)
+        peer.stream_from(ordinal, reply.position)
         return self._shipping.push(peer, now)
 
-    def _mark(self, pieces: Sequence[Piece]) -> Bookmark:
+    def _mark(self, chunks: Sequence[Chunk]) -> Bookmark:
         """The confirmed mark for a message with these pieces, no further than their last whole entry."""
-        confirmed = self._confirmation.place
-        whole = next((piece.place for piece in reversed(pieces) if piece.last), confirmed)
-        return min(whole, confirmed, key=lambda place: place.sequence)
+        committed = self._commit_index.position
+        whole = next((chunk.position for chunk in reversed(chunks) if chunk.last), committed)
+        return min(whole, committed, key=lambda position: position.sequence)
 
     def _choose_source(self, peer: Peer, after: Bookmark) -> Member | None:
         """A follower whose log is this leader's up to the window, and to `after` if that is in it."""
@@ -132,7 +132,7 @@ class CatchingUp:
         ]
         return sources[self._shipping.number % len(sources)] if sources else None
 
-    def is_own(self, place: Bookmark, agreed: Bookmark) -> bool:
+    def is_own(self, position: Bookmark, agreed: Bookmark) -> bool:
         """Return whether a follower's position is certainly in this log. The two logs match up to `agreed`."""
-        before = (place.epoch, place.sequence) <= (agreed.epoch, agreed.sequence)
-        return before or self._window.find(place) is not None
+        before = (position.epoch, position.sequence) <= (agreed.epoch, agreed.sequence)
+        return before or self._window.find(position) is not None

@@ -1,7 +1,7 @@
 """The encoding of log entries.
 
 An entry is one committed transaction. A large entry is split into pieces that share its sequence number, and the piece
-with the LAST flag completes it. A piece's position (`place`) is a bookmark whose digest covers the log up to and
+with the LAST flag completes it. A piece's position (`position`) is a bookmark whose digest covers the log up to and
 including that piece, so a digest identifies one prefix of one log.
 
 Layout, big-endian (docs/internals/formats.md): header, extra, page numbers (u32 each), pages.
@@ -62,10 +62,10 @@ class Header(msgspec.Struct, frozen=True):
     version: int = VERSION
 
 
-class Piece(msgspec.Struct, frozen=True):
+class Chunk(msgspec.Struct, frozen=True):
     """The metadata of a piece that the protocol needs. `size` is its encoded length in bytes."""
 
-    place: Bookmark
+    position: Bookmark
     kind: Kind
     number: int
     last: bool
@@ -186,7 +186,7 @@ def notes_of(header: Header) -> bytes:
     return header.extra
 
 
-def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:
+def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
     """Return the metadata of the piece that follows `previous`. Raise `Corrupt` if it is out of order."""
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
@@ -195,36 +195,36 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Piece:
             f"epoch {header.epoch}, sequence {header.sequence}",
             f"the entry is out of order after entry {previous}",
         )
-    place = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
+    position = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
     members = decode_members(header.extra) if header.kind is Kind.MEMBERS else None
-    return Piece(place, header.kind, header.number, header.last, len(encoded), header.time_us, members)
+    return Chunk(position, header.kind, header.number, header.last, len(encoded), header.time_us, members)
 
 
-def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Piece]:
+def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
     """`describe` along a run of pieces, each following the one before it."""
-    found: list[Piece] = []
+    found: list[Chunk] = []
     for one in encoded:
-        piece = describe(previous, one)
-        found.append(piece)
-        previous = piece.place
+        chunk = describe(previous, one)
+        found.append(chunk)
+        previous = chunk.position
     return found
 
 
-def check_end(pieces: Sequence[Piece], end: Bookmark) -> None:
-    """Raises `Corrupt` unless `pieces`, if there are any, end at `end`, as their sender says."""
-    if pieces and pieces[-1].place != end:
+def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
+    """Raises `Corrupt` unless `chunks`, if there are any, end at `end`, as their sender says."""
+    if chunks and chunks[-1].position != end:
         raise Corrupt(
             "a replication message",
             f"entry {end}",
-            f"the message should end at this entry, but its data ends at entry {pieces[-1].place}",
+            f"the message should end at this entry, but its data ends at entry {chunks[-1].position}",
         )
 
 
-def count_same(mine: Iterable[Piece], theirs: Iterable[Piece]) -> int:
+def count_same(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
     """Return the length of the common prefix of two runs that start at the same position."""
     count = 0
     for one, other in zip(mine, theirs, strict=False):
-        if one.place.digest != other.place.digest:
+        if one.position.digest != other.position.digest:
             break
         count += 1
     return count

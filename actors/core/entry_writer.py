@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import VERSION, Header, Kind, Pages, Piece, encode, encode_members
+from raylite.actors.core.chunk import VERSION, Chunk, Header, Kind, Pages, encode, encode_members
 from raylite.policies.bookmark import Bookmark, extend
-from raylite.policies.limits import CLOCK_SECONDS, PIECE_BYTES
+from raylite.policies.limits import CHUNK_BYTES, CLOCK_SECONDS
 from raylite.policies.quorum import Members
 
 
@@ -25,7 +25,7 @@ class Span(msgspec.Struct, frozen=True):
         return encode(self.header, Pages(self.numbers, [self.read(frame) for frame in self.frames]))
 
 
-class Made(Piece, frozen=True, kw_only=True):
+class NewChunk(Chunk, frozen=True, kw_only=True):
     """A new piece. `source` holds the bytes of a single-piece entry, and otherwise refers to the WAL."""
 
     source: bytes | Span
@@ -48,11 +48,11 @@ class EntryWriter:
         self._clock_us = clock_us
         self._shown_us = 0
 
-    def empty(self, notes: bytes = b"", version: int = VERSION) -> Made:
+    def empty(self, notes: bytes = b"", version: int = VERSION) -> NewChunk:
         """Create an entry without pages: the first of an epoch, or a keyed write that changed nothing."""
         return self._special(Kind.EMPTY, notes, None, version)
 
-    def members(self, members: Members) -> Made:
+    def members(self, members: Members) -> NewChunk:
         """An entry that changes the members."""
         return self._special(Kind.MEMBERS, encode_members(members), members)
 
@@ -63,16 +63,16 @@ class EntryWriter:
         pages: Sequence[tuple[int, int]],
         read: Callable[[int], bytes],
         notes: bytes = b"",
-    ) -> Iterator[Made]:
+    ) -> Iterator[NewChunk]:
         """The pieces of one commit. pages: (page number, WAL frame), ascending; read: the page in a frame.
 
         notes: of writes with a key, see `Keys`; the last piece carries them.
         """
-        per_piece = max(1, PIECE_BYTES // page_size)
-        count = -(-len(pages) // per_piece)
+        per_chunk = max(1, CHUNK_BYTES // page_size)
+        count = -(-len(pages) // per_chunk)
         sequence, time_us = self.tail.sequence + 1, self._time()
         for number in range(count):
-            part = pages[number * per_piece : (number + 1) * per_piece]
+            part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
             header = Header(
                 Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
@@ -82,17 +82,19 @@ class EntryWriter:
             encoded = span.load()
             yield self._made(header, encoded, None, encoded if count == 1 else span)
 
-    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> Made:
+    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> NewChunk:
         header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra, version)
         encoded = encode(header, Pages((), ()))
         return self._made(header, encoded, members, encoded)
 
-    def _made(self, header: Header, encoded: bytes, members: Members | None, source: bytes | Span) -> Made:
+    def _made(
+        self, header: Header, encoded: bytes, members: Members | None, source: bytes | Span
+    ) -> NewChunk:
         digest = extend(self.tail.digest, encoded)
         self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
         if header.last:
             self.whole = self.tail
-        return Made(
+        return NewChunk(
             self.tail,
             header.kind,
             header.number,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece, check_end, describe_all
+from raylite.actors.core.chunk import Chunk, check_end, describe_all
 from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import Store, StoreDropped, StoreGaveUp, StorePromise
@@ -30,14 +30,14 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Answer `to` with the bytes of these pieces (a `Pieces` message), in order."""
+    """Answer `to` with the bytes of these pieces (a `Chunks` message), in order."""
 
     to: object
     after: Bookmark
-    pieces: Sequence[Piece]
+    chunks: Sequence[Chunk]
     locations: Sequence[Location]
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
 
 
 class Search(msgspec.Struct, frozen=True):
@@ -47,17 +47,17 @@ class Search(msgspec.Struct, frozen=True):
     after: Bookmark
     limit: int
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
 
 
 Effect = Store | Reply | Load | Search
 
 
-def refusal_for_room(message: m.ToFollower) -> m.NoRoom | None:
+def refusal_for_room(message: m.ToFollower) -> m.DiskFull | None:
     """What to answer a leader whose request is not looked at, for a full disk could not store what it leads to."""
     match message:
         case m.Append() | m.Promise() | m.Rebase():
-            return m.NoRoom(message.database, message.number, message.epoch)
+            return m.DiskFull(message.database, message.number, message.epoch)
         case _:
             return None
 
@@ -106,9 +106,9 @@ class FollowerLog:
         return self.held.base
 
     @property
-    def confirmed(self) -> Bookmark:
+    def committed(self) -> Bookmark:
         """The newest entry that is known to be confirmed."""
-        return self.held.confirmed
+        return self.held.committed
 
     @property
     def promised(self) -> int:
@@ -147,7 +147,7 @@ class FollowerLog:
                 return self._drop(to, now)
             case _ if not self._knows(message.incarnation):
                 return [Reply(to, self._unknown(getattr(message, "number", 0)))]
-            case m.Found():
+            case m.Bootstrap():
                 return self._found(message, to)
             case m.Promise():
                 return self._promise(Asked(message, to), now)
@@ -157,16 +157,16 @@ class FollowerLog:
                 return [self._read(message, to)]
             case m.Rebase():
                 return self._rebase(message, to)
-            case m.Trim():
-                return [*self._trim(message), Reply(to, m.Trimmed(self.database, self.base))]
+            case m.Compact():
+                return [*self._trim(message), Reply(to, m.Compacted(self.database, self.base))]
             case m.Release():
                 self.allegiance.release(message.epoch, now)
                 return [Reply(to, m.Released(self.database)), *self.tick(now)]
 
     def conflicts_with(self, history: History) -> bool:
         """Return whether this log and a confirmed history have diverged, so that neither continues the other."""
-        own = History(self.confirmed, self.index.epochs)
-        return history.contradicts(self.confirmed) or own.contradicts(history.end)
+        own = History(self.committed, self.index.epochs)
+        return history.contradicts(self.committed) or own.contradicts(history.end)
 
     def joins_anew(self, message: m.Join) -> bool:
         """Whether this log is gone, or makes way for an empty one; what is deleted stays so."""
@@ -198,7 +198,7 @@ class FollowerLog:
         members, tail, lease = self.index.members, self.index.tail, self.lease_seconds(now)
         if members is None or not self._knows(self.incarnation):
             return self._unknown(0)
-        return m.Holding(self.database, self.incarnation, self.promised, tail, self.confirmed, members, lease)
+        return m.Holding(self.database, self.incarnation, self.promised, tail, self.committed, members, lease)
 
     def _drop(self, to: object, now: float) -> list[Effect]:
         done = Reply(to, m.Dropped(self.database))
@@ -214,11 +214,11 @@ class FollowerLog:
         self.held.clear()
         return [StoreGaveUp()]
 
-    def _found(self, message: m.Found, to: object) -> list[Effect]:
+    def _found(self, message: m.Bootstrap, to: object) -> list[Effect]:
         """Behind a base nobody goes on with an epoch below that of its entry."""
-        followed = self._follow(message.base.place.epoch) if message.base else []
+        followed = self._follow(message.base.position.epoch) if message.base else []
         stored = self.held.found(message.members, message.base)
-        return [*followed, *stored, Reply(to, m.Founded(self.database))]
+        return [*followed, *stored, Reply(to, m.Bootstrapped(self.database))]
 
     # Promises
 
@@ -238,7 +238,7 @@ class FollowerLog:
         index, tail = self.index, self._promised_tail()
         unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
         answer = m.Promised(
-            self.database, number, epoch, tail, self.confirmed, self.base, members, tuple(index.epochs),
+            self.database, number, epoch, tail, self.committed, self.base, members, tuple(index.epochs),
             index.tail_us, self.wall_us, unverified_seconds,
         )  # fmt: skip
         return [*stored, Reply(asked.to, answer)]
@@ -253,9 +253,9 @@ class FollowerLog:
 
     def _append(self, message: m.Append, to: object, now: float) -> list[Effect]:
         if message.epoch < self.allegiance.promised:
-            return [Reply(to, m.Refused(self.database, message.number, self.promised, self.confirmed))]
-        pieces = self.describe(message.previous, message.pieces)
-        check_end(pieces, message.place)
+            return [Reply(to, m.Refused(self.database, message.number, self.promised, self.committed))]
+        chunks = self.describe(message.previous, message.chunks)
+        check_end(chunks, message.position)
         effects: list[Effect] = []
         if message.epoch > self.allegiance.promised:
             effects += self._follow(message.epoch)
@@ -265,9 +265,9 @@ class FollowerLog:
         if start is None:
             return [*effects, Reply(to, self._mismatch(message))]
         try:
-            effects += self.held.extend(start, pieces, message.pieces)
+            effects += self.held.extend(start, chunks, message.chunks)
         except Corrupt:
-            if self.held.would_cut_confirmed(start, pieces):
+            if self.held.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
                 return [*effects, Reply(to, self._mismatch(message))]
             return [*self._give_up(), Reply(to, m.Unknown(self.database, message.number, True))]
@@ -276,9 +276,16 @@ class FollowerLog:
             self._unverified_since = None
         founded = self.held.index.members is not None
         # The end of this very append, never the own tail: what lies behind it may be another leader's.
-        place = message.place
+        position = message.position
         answer = m.Appended(
-            self.database, message.number, message.epoch, place, leased, self.has_room, founded, self.wall_us
+            self.database,
+            message.number,
+            message.epoch,
+            position,
+            leased,
+            self.has_room,
+            founded,
+            self.wall_us,
         )
         return [*effects, Reply(to, answer)]
 
@@ -287,10 +294,10 @@ class FollowerLog:
 
         Appends that catch a follower up carry a lowered mark, at their own last entry, so they prove nothing.
         """
-        is_current = not message.pieces or message.confirmed.sequence <= message.previous.sequence
-        return is_current and message.confirmed.epoch == message.epoch and self.confirmed == message.confirmed
+        is_current = not message.chunks or message.committed.sequence <= message.previous.sequence
+        return is_current and message.committed.epoch == message.epoch and self.committed == message.committed
 
-    def _trim(self, message: m.Trim) -> list[Store]:
+    def _trim(self, message: m.Compact) -> list[Store]:
         if self.conflicts_with(History(message.held, message.epochs)):
             return []
         return self.held.trim(message.held)
@@ -300,22 +307,22 @@ class FollowerLog:
         return self.allegiance.promise(epoch) if epoch > self.promised else []
 
     def _mismatch(self, message: m.Append) -> m.Mismatch:
-        return m.Mismatch(self.database, message.number, message.epoch, self.index.tail, self.confirmed)
+        return m.Mismatch(self.database, message.number, message.epoch, self.index.tail, self.committed)
 
     def _rebase(self, message: m.Rebase, to: object) -> list[Effect]:
         if message.epoch < self.promised:
             return [Reply(to, self._refused(message.number))]
         stored = [*self._follow(message.epoch), *self.held.rebase(message.base)]
-        place = message.base.place
-        return [*stored, Reply(to, m.Rebased(self.database, message.number, message.epoch, place))]
+        position = message.base.position
+        return [*stored, Reply(to, m.Rebased(self.database, message.number, message.epoch, position))]
 
     def _read(self, message: m.Read, to: object) -> Effect:
         after, index, chosen = message.after, self.index, self.held.read(message.after, message.limit)
         if chosen is not None:
-            pieces, locations = index.pieces[chosen], index.locations[chosen]
-            return Load(to, after, pieces, locations, index.tail, self.confirmed)
+            chunks, locations = index.chunks[chosen], index.locations[chosen]
+            return Load(to, after, chunks, locations, index.tail, self.committed)
         if self.held.part_behind(after):
-            return Search(to, after, message.limit, index.tail, self.confirmed)
+            return Search(to, after, message.limit, index.tail, self.committed)
         return Reply(to, self.missing(after))
 
     def missing(self, after: Bookmark) -> m.Missing:

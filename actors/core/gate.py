@@ -67,7 +67,7 @@ class Gate(Generic[T]):
         heapq.heappush(self._heap, (sequence, self._arrivals, waiter))
         return False
 
-    def confirmed(self, sequence: int) -> list[T]:
+    def committed(self, sequence: int) -> list[T]:
         """The waiters that may leave now that everything up to `sequence` is confirmed, in order."""
         self.mark = max(self.mark, sequence)
         released: list[T] = []
@@ -184,7 +184,7 @@ class Queries:
         self._answering = voters.answering(now)
         if not voters.has_quorum(now):
             raise self._no_quorum()
-        if self._leader.confirmation.unconfirmed and not voters.can_store(now):
+        if self._leader.commit_index.uncommitted and not voters.can_store(now):
             raise self._full()
         self._look_at = now + limits.QUORUM_LOOK_SECONDS
 
@@ -205,14 +205,14 @@ class Queries:
         """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._over:
             return [self._refuse(waiting)]
-        if waiting.mark.sequence <= self._leader.confirmed.sequence:
+        if waiting.mark.sequence <= self._leader.committed.sequence:
             return self._release([waiting], now)
         self._gate.wait(waiting.mark.sequence, waiting)
         return []
 
-    def confirmed(self, place: Bookmark, now: float) -> list[Respond]:
+    def committed(self, position: Bookmark, now: float) -> list[Respond]:
         """The responses that waited for this entry."""
-        return self._release(self._gate.confirmed(place.sequence), now)
+        return self._release(self._gate.committed(position.sequence), now)
 
     def retry(self, now: float) -> list[Respond]:
         """The responses that waited for the lease, if it runs again."""
@@ -246,7 +246,7 @@ class Queries:
     def _is_late(self, waiting: Waiting, now: float) -> bool:
         if waiting.deadline <= now or waiting.since is None:
             return waiting.deadline <= now
-        return now - max(waiting.since, self._leader.confirmation.agreed_at) >= limits.CONFIRM_SECONDS
+        return now - max(waiting.since, self._leader.commit_index.agreed_at) >= limits.CONFIRM_SECONDS
 
     # Refusals
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from raylite.actors.core.log_index import note_epoch
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_PLACES
+from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
 
 _ITEM_BYTES = 180
 """The Python objects of one digest or epoch."""
@@ -44,13 +44,13 @@ class History:
         last = told[-1] if told else (0, 0)
         self._epochs = told + [entry for entry in self._epochs if entry > last]
 
-    def extend(self, place: Bookmark) -> None:
+    def extend(self, position: Bookmark) -> None:
         """Append an entry."""
-        if not self._epochs or self._epochs[-1][0] != place.epoch:
-            note_epoch(self._epochs, place)
-        self.end = place
-        self._digests[place.sequence] = place.digest
-        if len(self._digests) > REMEMBERED_PLACES:
+        if not self._epochs or self._epochs[-1][0] != position.epoch:
+            note_epoch(self._epochs, position)
+        self.end = position
+        self._digests[position.sequence] = position.digest
+        if len(self._digests) > REMEMBERED_POSITIONS:
             self._digests.popitem(last=False)
 
     def check_database(self, bookmark: Bookmark) -> None:
@@ -79,12 +79,12 @@ class History:
         """Return whether `contains` compares digests for this entry, and so is exact."""
         return bookmark.sequence in self._digests
 
-    def contradicts(self, confirmed: Bookmark) -> bool:
+    def contradicts(self, committed: Bookmark) -> bool:
         """Return whether the log has passed this confirmed entry without including it, which means data loss.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        return self.covers(confirmed) and not self._stands(confirmed) and not self._is_lost(confirmed)
+        return self.covers(committed) and not self._stands(committed) and not self._is_lost(committed)
 
     def _is_lost(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""

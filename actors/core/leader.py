@@ -15,9 +15,9 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import CatchingUp, Fetch, Forward, Rebase
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import Peer, State, peer_of
-from raylite.actors.core.quorum import Confirmation, Voters
+from raylite.actors.core.quorum import CommitIndex, Voters
 from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds, Ship, Shipping
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.core.window import Window
@@ -41,8 +41,8 @@ class Membership:
     reign names the members.
     """
 
-    def __init__(self, voters: Voters, confirmation: Confirmation) -> None:
-        self._voters, self._confirmation = voters, confirmation
+    def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
+        self._voters, self._commit_index = voters, commit_index
         self.target: tuple[Member, ...] = ()
         self._proposed: Members | None = None
         self._written = 0
@@ -68,7 +68,7 @@ class Membership:
         which is none if the members stay who they are.
         """
         under_way = self._voters.members.following or self._proposed is not None
-        if under_way or not self._confirmation.has_committed_in_epoch:
+        if under_way or not self._commit_index.has_committed_in_epoch:
             return []
         self.target = following if following != self._voters.members.current else ()
         self._voters.drop_former(following)
@@ -84,7 +84,7 @@ class Membership:
 
     def name_again(self) -> list[Propose]:
         """A member missed the founding of its log, and knows no members: one entry of the reign names them to all."""
-        if self._is_named or self._proposed is not None or not self._confirmation.has_committed_in_epoch:
+        if self._is_named or self._proposed is not None or not self._commit_index.has_committed_in_epoch:
             return []
         return self._propose(self._voters.members)
 
@@ -94,10 +94,10 @@ class Membership:
         self._proposed, self._written = None, ordinal
         self._voters.use(members, now)
 
-    def confirmed(self) -> list[Propose]:
+    def committed(self) -> list[Propose]:
         """More of the log is confirmed."""
         following = self._voters.members.following
-        if self._written > self._confirmation.ordinal:
+        if self._written > self._commit_index.ordinal:
             return []
         if not (self._written or self.target or following or self._begins):
             return []
@@ -110,18 +110,18 @@ class Membership:
     def _are_ready(self) -> bool:
         current = self._voters.members.current
         newcomers = [member for member in self.target if member not in current]
-        confirmed = self._confirmation.ordinal
-        return self.target != current and all(self._voters.acked(one) >= confirmed for one in newcomers)
+        committed = self._commit_index.ordinal
+        return self.target != current and all(self._voters.acked(one) >= committed for one in newcomers)
 
     def _propose(self, members: Members) -> list[Propose]:
         self._proposed = members
         return [Propose(members)]
 
 
-class Confirmed(msgspec.Struct, frozen=True):
+class Committed(msgspec.Struct, frozen=True):
     """Everything up to this entry is confirmed."""
 
-    place: Bookmark
+    position: Bookmark
 
 
 class Fenced(msgspec.Struct, frozen=True):
@@ -136,7 +136,7 @@ class Diverge(msgspec.Struct, frozen=True):
     peer: str
 
 
-Effect = Ship | Forward | Fetch | Rebase | Confirmed | Fenced | Diverge | Propose
+Effect = Ship | Forward | Fetch | Rebase | Committed | Fenced | Diverge | Propose
 
 
 class Leader:
@@ -156,7 +156,7 @@ class Leader:
         self.voters = self._make_voters(adopted.members, now)
         # The log may end with the very entry by which the follower that alone holds it is a member no more.
         self.voters.add((adopted.source,), now)
-        self.confirmation = Confirmation(self.window, self.voters, adopted.confirmed, now)
+        self.commit_index = CommitIndex(self.window, self.voters, adopted.committed, now)
         self._membership = self._make_membership()
         self._bounds = bounds
         self._shipping = self._make_shipping()
@@ -165,17 +165,17 @@ class Leader:
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, confirmed: Bookmark, now: float) -> Peer:
-        return Peer(replica, None, confirmed, now)
+    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> Peer:
+        return Peer(replica, None, committed, now)
 
     def _make_membership(self) -> Membership:
-        return Membership(self.voters, self.confirmation)
+        return Membership(self.voters, self.commit_index)
 
     def _make_shipping(self) -> Shipping:
-        return Shipping(self.window, self.confirmation, self._bounds)
+        return Shipping(self.window, self.commit_index, self._bounds)
 
     def _make_catching_up(self) -> CatchingUp:
-        return CatchingUp(self.window, self.peers, self.confirmation, self._shipping)
+        return CatchingUp(self.window, self.peers, self.commit_index, self._shipping)
 
     # What others may rely on
 
@@ -210,9 +210,9 @@ class Leader:
         return {one.member: one.conflict for one in self.peers.values() if one.member and one.conflict}
 
     @property
-    def confirmed(self) -> Bookmark:
+    def committed(self) -> Bookmark:
         """The newest confirmed entry."""
-        return self.confirmation.place
+        return self.commit_index.position
 
     @property
     def agreeing(self) -> list[Member]:
@@ -226,12 +226,12 @@ class Leader:
         has_log = any(peer.acked >= self.window.first and peer.answers(now) for peer in there)
         return not has_log and is_quorum(self.members, without)
 
-    def has_confirmed(self, place: Bookmark, agreed: Bookmark) -> bool:
+    def has_committed(self, position: Bookmark, agreed: Bookmark) -> bool:
         """Whether this place, read from one of the `agreeing`, is confirmed, or within an entry that is.
 
         agreed: where the window began when they were asked for.
         """
-        return place.sequence <= self.confirmed.sequence and self._catching_up.is_own(place, agreed)
+        return position.sequence <= self.committed.sequence and self._catching_up.is_own(position, agreed)
 
     def may_answer(self, now: float) -> bool:
         """Whether the lease runs: no other leader can have confirmed anything by now."""
@@ -239,12 +239,12 @@ class Leader:
 
     # Events
 
-    def propose(self, pieces: Sequence[Piece], now: float) -> list[Effect]:
+    def propose(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """New pieces of this reign, in order, each following the last one proposed."""
-        for piece in pieces:
-            self.window.add(piece)
-            if piece.members is not None and piece.last:
-                self._membership.written(piece.members, self.window.end, now)
+        for chunk in chunks:
+            self.window.add(chunk)
+            if chunk.members is not None and chunk.last:
+                self._membership.written(chunk.members, self.window.end, now)
         return [ship for peer in self.peers.values() for ship in self._shipping.pump(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
@@ -256,16 +256,16 @@ class Leader:
         peer = self.peers.get(peer_id)
         return [] if peer is None else [self._shipping.probe(peer, now)]
 
-    def follow(self, replica: str, confirmed: Bookmark, now: float) -> Sequence[Effect]:
-        """A replica's connection is there, and it holds the log up to `confirmed`."""
-        peer = self.peers[replica] = self._make_replica(replica, confirmed, now)
-        ordinal = self.window.find(confirmed)
+    def follow(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
+        """A replica's connection is there, and it holds the log up to `committed`."""
+        peer = self.peers[replica] = self._make_replica(replica, committed, now)
+        ordinal = self.window.find(committed)
         if ordinal is not None:
-            peer.stream_from(ordinal, confirmed)
+            peer.stream_from(ordinal, committed)
             return self._shipping.push(peer, now)
-        if confirmed.sequence >= self.window.start.sequence:
+        if committed.sequence >= self.window.start.sequence:
             return self._diverge(peer)
-        return self._catching_up.begin(peer, confirmed, now)
+        return self._catching_up.begin(peer, committed, now)
 
     def lost(self, peer_id: str) -> None:
         """The connection is gone; a replica is forgotten, a follower stays a member."""
@@ -276,11 +276,11 @@ class Leader:
         if peer.member is None:
             del self.peers[peer_id]
 
-    def isolate(self, peer_id: str, confirmed: Bookmark, now: float) -> None:
+    def isolate(self, peer_id: str, committed: Bookmark, now: float) -> None:
         """Leave the log of this follower untouched: it has a confirmed entry that this log lacks."""
         peer = self.peers[peer_id]
         peer.heard(now)
-        peer.isolate(confirmed)
+        peer.isolate(committed)
 
     def missing(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """The shell no longer has the bytes of ordinal `first`, which it was to ship: a follower has them."""
@@ -289,7 +289,7 @@ class Leader:
             return []
         if first < self.window.first:
             return [self._shipping.probe(peer, now)]
-        return self._catching_up.begin(peer, self.window.place(first), now)
+        return self._catching_up.begin(peer, self.window.position(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Heartbeats, and another probe for whoever does not answer; call it every tenth of a lease or more often."""
@@ -301,8 +301,8 @@ class Leader:
                 effects.append(self._shipping.probe(peer, now))
             elif self._wants_heartbeat(peer, now):
                 effects.append(self._shipping.heartbeat(peer, now))
-            elif peer.wants_fetch() and peer.place is not None:
-                effects += self._catching_up.begin(peer, peer.place, now)
+            elif peer.wants_fetch() and peer.position is not None:
+                effects += self._catching_up.begin(peer, peer.position, now)
         return effects
 
     def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
@@ -333,7 +333,7 @@ class Leader:
                 return self._mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
                 return self._catching_up.rebased(peer, reply, now)
-            case m.NoRoom() if reply.epoch == self.epoch:
+            case m.DiskFull() if reply.epoch == self.epoch:
                 return self._filled(peer, reply, now)
             case m.Unknown():
                 peer.refuses, peer.conflict = True, None
@@ -345,18 +345,18 @@ class Leader:
                 return []
 
     def fetched(
-        self, peer_id: str, reply: m.FromFollower, pieces: Sequence[Piece], now: float
+        self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
     ) -> Sequence[Effect]:
-        """What a follower answered to a `Fetch`; `pieces` describes `reply.pieces`, chained from `reply.after`."""
+        """What a follower answered to a `Fetch`; `chunks` describes `reply.chunks`, chained from `reply.after`."""
         peer = self.peers.get(peer_id)
-        if peer is None or peer.state is not State.CATCHING_UP or peer.place is None:
+        if peer is None or peer.state is not State.CATCHING_UP or peer.position is None:
             return []
         match reply:
-            case m.Pieces() if reply.after == peer.place:
-                return self._catching_up.forward(peer, reply, pieces, now)
-            case m.Missing() if reply.after == peer.place:
+            case m.Chunks() if reply.after == peer.position:
+                return self._catching_up.forward(peer, reply, chunks, now)
+            case m.Missing() if reply.after == peer.position:
                 return self._not_held(peer, reply, now)
-            case m.Pieces() | m.Missing():  # to an earlier one
+            case m.Chunks() | m.Missing():  # to an earlier one
                 return []
             case _:
                 peer.stall()
@@ -379,15 +379,15 @@ class Leader:
     def _appended(self, peer: Peer, reply: m.Appended, now: float) -> Sequence[Effect]:
         peer.acknowledge(reply.number, now, leased=reply.leased, room=reply.room, wall_us=reply.wall_us)
         self.lacks_room = self.lacks_room or not reply.room
-        ordinal = self.window.find(reply.place)
+        ordinal = self.window.find(reply.position)
         if ordinal is None:
-            peer.reached = reply.place
+            peer.reached = reply.position
             return self._catching_up.go_on(peer, reply, now)
         peer.acked = max(peer.acked, ordinal)
         if peer.state is not State.STREAMING and peer.expects(reply.number):
-            peer.stream_from(ordinal, reply.place)
+            peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
-        if peer.member is not None and ordinal > self.confirmation.ordinal:
+        if peer.member is not None and ordinal > self.commit_index.ordinal:
             effects += self._confirm(now)
         effects += self._shipping.pump(peer, now)
         if not reply.founded and peer.member in self.members.everyone:
@@ -398,44 +398,44 @@ class Leader:
 
     def _confirm(self, now: float) -> Sequence[Effect]:
         """Replicas hear of it at once."""
-        if not self.confirmation.advance(now):
+        if not self.commit_index.advance(now):
             return []
-        effects: list[Effect] = [Confirmed(self.confirmation.place)]
+        effects: list[Effect] = [Committed(self.commit_index.position)]
         if self.window.size > self._bounds.window_bytes:
-            self.window.shrink(self._bounds.window_bytes, self.confirmation.ordinal)
+            self.window.shrink(self._bounds.window_bytes, self.commit_index.ordinal)
             effects += self._catching_up.begin_behind_window(now)
         for peer in self.peers.values():
             if peer.member is None and peer.state is State.STREAMING:
                 effects += self._shipping.push(peer, now)
-        return [*effects, *self._membership.confirmed()]
+        return [*effects, *self._membership.committed()]
 
     def _mismatch(self, peer: Peer, reply: m.Mismatch, now: float) -> Sequence[Effect]:
         if not peer.expects(reply.number):
             return []
         peer.heard(now)
         peer.conflict = None
-        for place in (reply.tail, reply.confirmed):
-            ordinal = self.window.find(place)
+        for position in (reply.tail, reply.committed):
+            ordinal = self.window.find(position)
             if ordinal is not None:
-                peer.stream_from(ordinal, place)
+                peer.stream_from(ordinal, position)
                 return self._shipping.pump(peer, now)
         # What was on its way for longer than one waits has come all the same: else a large entry would never be whole.
-        reached, peer.reached = peer.reached or reply.confirmed, None
-        after = max(reply.confirmed, reached, key=lambda place: place.sequence)
+        reached, peer.reached = peer.reached or reply.committed, None
+        after = max(reply.committed, reached, key=lambda position: position.sequence)
         return self._catching_up.begin(peer, after, now)
 
-    def _filled(self, peer: Peer, reply: m.NoRoom, now: float) -> Sequence[Effect]:
+    def _filled(self, peer: Peer, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Its disk is full: find out once what it holds, then only heartbeats, until it says that there is room."""
         peer.fill(now)
         self.lacks_room = True
-        if peer.state is State.CATCHING_UP and peer.place is not None and peer.expects(reply.number):
-            return self._catching_up.begin(peer, peer.place, now)
+        if peer.state is State.CATCHING_UP and peer.position is not None and peer.expects(reply.number):
+            return self._catching_up.begin(peer, peer.position, now)
         if peer.state is State.STREAMING and peer.expects(reply.number):
             return [self._shipping.probe(peer, now)]
         return []
 
-    def _lacks(self, place: Bookmark) -> bool:
-        return self.window.find(place) is None
+    def _lacks(self, position: Bookmark) -> bool:
+        return self.window.find(position) is None
 
     def _diverge(self, peer: Peer) -> list[Effect]:
         del self.peers[peer.id]

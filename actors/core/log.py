@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_effects import (
     Store,
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
-    StoreFounded,
-    StorePiece,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base, LogIndex
 from raylite.policies.bookmark import Bookmark
@@ -41,21 +41,21 @@ class HeldLog:
     Attributes:
         index: The newest part of the log.
         older: The parts before the index.
-        confirmed: The commit position. It lies within the index and never decreases. Entries up to it are never
+        committed: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
         joined_in: The journal segment that records the follower's join.
         begins_in: The journal segment that records the log's base.
     """
 
-    def __init__(self, index: LogIndex, confirmed: Bookmark | None = None, *, joined_in: int = 0) -> None:
+    def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, joined_in: int = 0) -> None:
         self.index, self.older = index, list[Part]()
-        self.confirmed = confirmed or index.base
+        self.committed = committed or index.base
         self.joined_in = self.begins_in = joined_in
 
     @property
     def base(self) -> Bookmark:
         """The place that the whole log follows."""
-        return self.older[0].start.place if self.older else self.index.base
+        return self.older[0].start.position if self.older else self.index.base
 
     @property
     def start(self) -> Base | None:
@@ -76,20 +76,20 @@ class HeldLog:
             return
         count = bisect_left(index.locations, segment, key=lambda location: location.segment)
         count = index.whole(count)
-        while count and index.place(count).sequence > self.confirmed.sequence:
+        while count and index.position(count).sequence > self.committed.sequence:
             count = index.whole(count - 1)
         start, end = index.first_base, index.base_at(count)
         if count and start and end:
             first, last = index.locations[0].segment, index.locations[count - 1].segment
-            self.older.append(Part(start, end.place, first, last))
+            self.older.append(Part(start, end.position, first, last))
             index.trim(count, end)
 
-    def part_behind(self, place: Bookmark) -> Part | None:
-        """Return the unindexed part that holds the pieces after `place`, or None."""
-        if place == self.index.base or place.sequence > self.index.base.sequence:
+    def part_behind(self, position: Bookmark) -> Part | None:
+        """Return the unindexed part that holds the pieces after `position`, or None."""
+        if position == self.index.base or position.sequence > self.index.base.sequence:
             return None
-        starts = ((part, part.start.place) for part in reversed(self.older))
-        return next((part for part, at in starts if at == place or at.sequence < place.sequence), None)
+        starts = ((part, part.start.position) for part in reversed(self.older))
+        return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
     def found(self, members: Members, base: Base | None) -> list[Store]:
         """Make `members` those that the log begins with, unless it has some; begin behind `base` if there is one.
@@ -101,11 +101,11 @@ class HeldLog:
         if base is not None:
             return self.rebase(base)  # one record says both: half of them would be another log
         self.index.found(members)
-        return [StoreFounded(members)]
+        return [StoreBootstrap(members)]
 
     def rebase(self, base: Base) -> list[Store]:
         """Restart the log after the committed entry `base`, unless it holds that entry or a later commit."""
-        if self.index.find(base.place) is not None or self.confirmed.sequence >= base.place.sequence:
+        if self.index.find(base.position) is not None or self.committed.sequence >= base.position.sequence:
             return []
         self.begin_behind(base)
         return [StoreBase(base)]
@@ -115,23 +115,25 @@ class HeldLog:
 
         An unindexed part is dropped only as a whole, because the metadata of its entries is not in memory.
         """
-        end = min(held, self.confirmed, key=lambda place: place.sequence)
+        end = min(held, self.committed, key=lambda position: position.sequence)
         base: Base | None = None
         if end.sequence < self.index.base.sequence:
-            passed = bisect_right(self.older, end.sequence, key=lambda part: part.start.place.sequence)
+            passed = bisect_right(self.older, end.sequence, key=lambda part: part.start.position.sequence)
             base = self.older[passed - 1].start if passed else None
         elif (count := self.index.find(end)) is not None and self.index.whole(count) == count:
             base = self.index.base_at(count)
-        if base is None or base.place == self.base:
+        if base is None or base.position == self.base:
             return []
         self.begin_behind(base)
         return [StoreBase(base)]
 
     def begin_behind(self, base: Base) -> None:
         """Start the log after `base`. Later entries are kept only if the log contains that entry."""
-        count = self.index.find(base.place)
-        if count is None and base.place.sequence <= self.index.base.sequence:
-            passed = bisect_right(self.older, base.place.sequence, key=lambda part: part.start.place.sequence)
+        count = self.index.find(base.position)
+        if count is None and base.position.sequence <= self.index.base.sequence:
+            passed = bisect_right(
+                self.older, base.position.sequence, key=lambda part: part.start.position.sequence
+            )
             if passed:
                 self.older[:passed] = [msgspec.structs.replace(self.older[passed - 1], start=base)]
             return
@@ -140,60 +142,60 @@ class HeldLog:
             self.index = LogIndex.behind(base)
         elif count:
             self.index.trim(count, base)
-        self.confirmed = max(self.confirmed, base.place, key=lambda place: place.sequence)
+        self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 
     def clear(self) -> None:
         """Hold nothing of the database any more."""
         self.index, self.older = LogIndex(self.index.base, None), []
-        self.confirmed = self.index.base
+        self.committed = self.index.base
 
-    def extend(self, start: int, pieces: Sequence[Piece], encoded: Sequence[bytes]) -> list[Store]:
-        """Store `pieces` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
+    def extend(self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Store]:
+        """Store `chunks` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
         index, effects = self.index, list[Store]()
-        kept = self._kept(start, pieces) if start < len(index.pieces) else start
-        if kept < len(index.pieces):
-            confirmed = index.find(self.confirmed)
-            if confirmed is None or kept < confirmed:
+        kept = self._kept(start, chunks) if start < len(index.chunks) else start
+        if kept < len(index.chunks):
+            committed = index.find(self.committed)
+            if committed is None or kept < committed:
                 raise Corrupt(
                     "the database's log",
-                    f"entry {self.confirmed}",
+                    f"entry {self.committed}",
                     "the primary's log conflicts with entries that are already committed",
                 )
             index.cut(kept)
-            effects.append(StoreCut(index.place(kept)))
-        for piece, data in zip(pieces[kept - start :], encoded[kept - start :], strict=True):
-            index.append(piece)
-            effects.append(StorePiece(piece, data))
+            effects.append(StoreTruncate(index.position(kept)))
+        for chunk, data in zip(chunks[kept - start :], encoded[kept - start :], strict=True):
+            index.append(chunk)
+            effects.append(StoreChunk(chunk, data))
         return effects
 
-    def would_cut_confirmed(self, start: int, pieces: Sequence[Piece]) -> bool:
+    def would_truncate_committed(self, start: int, chunks: Sequence[Chunk]) -> bool:
         """Return whether `extend` would have to replace a confirmed piece."""
-        confirmed = self.index.pieces[start : self.index.find(self.confirmed) or 0]
-        return any(old.place != new.place for old, new in zip(confirmed, pieces, strict=False))
+        committed = self.index.chunks[start : self.index.find(self.committed) or 0]
+        return any(old.position != new.position for old, new in zip(committed, chunks, strict=False))
 
-    def _kept(self, start: int, pieces: Sequence[Piece]) -> int:
-        """How many pieces of the log stay: all, unless one of `pieces` differs from the one in its place."""
-        for count, piece in enumerate(self.index.pieces[start : start + len(pieces)], start):
-            if piece.place.digest != pieces[count - start].place.digest:
+    def _kept(self, start: int, chunks: Sequence[Chunk]) -> int:
+        """How many pieces of the log stay: all, unless one of `chunks` differs from the one in its place."""
+        for count, chunk in enumerate(self.index.chunks[start : start + len(chunks)], start):
+            if chunk.position.digest != chunks[count - start].position.digest:
                 return count
-        return len(self.index.pieces)
+        return len(self.index.chunks)
 
     def confirm(self, message: m.Append) -> list[Store]:
         """Advance the commit position to the leader's, as far as this stored append proves that the logs match."""
-        confirmed = message.confirmed
-        if confirmed.sequence <= self.confirmed.sequence:
+        committed = message.committed
+        if committed.sequence <= self.committed.sequence:
             return []
-        if confirmed.sequence >= message.place.sequence:  # else this append holds all of that entry
-            confirmed = self._confirmed_after(message)
-            if confirmed.sequence <= self.confirmed.sequence:
+        if committed.sequence >= message.position.sequence:  # else this append holds all of that entry
+            committed = self._committed_after(message)
+            if committed.sequence <= self.committed.sequence:
                 return []
-        self.confirmed = confirmed
-        return [StoreConfirmed(confirmed)]
+        self.committed = committed
+        return [StoreCommitted(committed)]
 
-    def _confirmed_after(self, message: m.Append) -> Bookmark:
+    def _committed_after(self, message: m.Append) -> Bookmark:
         """The leader's mark, no further than the last whole entry that this append shows to be shared."""
-        shared = self.index.place(self.index.whole(self.index.find(message.place) or 0))
-        return shared if shared.sequence < message.confirmed.sequence else message.confirmed
+        shared = self.index.position(self.index.whole(self.index.find(message.position) or 0))
+        return shared if shared.sequence < message.committed.sequence else message.committed
 
     def read(self, after: Bookmark, limit: int) -> slice | None:
         """Which pieces to read: whole entries' behind `after`, up to about `limit` bytes, at least one if there is one.
@@ -203,9 +205,9 @@ class HeldLog:
         start = self.index.find(after)
         if start is None:
             return None
-        size, end, whole = 0, start, self.index.whole(len(self.index.pieces))
-        for piece in self.index.pieces[start:whole]:
-            size += piece.size
+        size, end, whole = 0, start, self.index.whole(len(self.index.chunks))
+        for chunk in self.index.chunks[start:whole]:
+            size += chunk.size
             if end > start and size > limit:
                 break
             end += 1

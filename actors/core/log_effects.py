@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 
 
-class StorePiece(msgspec.Struct, frozen=True):
+class StoreChunk(msgspec.Struct, frozen=True):
     """Append a piece to the log."""
 
-    piece: Piece
+    chunk: Chunk
     encoded: bytes
 
 
@@ -26,19 +26,19 @@ class StorePromise(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class StoreCut(msgspec.Struct, frozen=True):
-    """Truncate the log after `place`."""
+class StoreTruncate(msgspec.Struct, frozen=True):
+    """Truncate the log after `position`."""
 
-    place: Bookmark
+    position: Bookmark
 
 
-class StoreConfirmed(msgspec.Struct, frozen=True):
+class StoreCommitted(msgspec.Struct, frozen=True):
     """Record the commit position. This needs no sync, because an older position is still correct."""
 
-    confirmed: Bookmark
+    committed: Bookmark
 
 
-class StoreFounded(msgspec.Struct, frozen=True):
+class StoreBootstrap(msgspec.Struct, frozen=True):
     """Record the log's initial membership."""
 
     members: Members
@@ -59,11 +59,11 @@ class StoreDropped(msgspec.Struct, frozen=True):
 
 
 Store = (
-    StorePiece
+    StoreChunk
     | StorePromise
-    | StoreCut
-    | StoreConfirmed
-    | StoreFounded
+    | StoreTruncate
+    | StoreCommitted
+    | StoreBootstrap
     | StoreBase
     | StoreGaveUp
     | StoreDropped

@@ -6,16 +6,16 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import Kind, Piece
+from raylite.actors.core.chunk import Chunk, Kind
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
 
-def note_epoch(epochs: list[tuple[int, int]], place: Bookmark) -> None:
+def note_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
     """Record this entry as the first of a new epoch, and evict the oldest epochs above the limit."""
-    epochs.append((place.epoch, place.sequence))
+    epochs.append((position.epoch, position.sequence))
     del epochs[: -limits.REMEMBERED_EPOCHS]
 
 
@@ -38,30 +38,30 @@ class LogIndex:
         self,
         base: Bookmark,
         members: Members | None,
-        pieces: Iterable[Piece] = (),
+        chunks: Iterable[Chunk] = (),
         *,
         epochs: Iterable[tuple[int, int]] = (),
         base_us: int = 0,
     ) -> None:
         self.base, self._base_us = base, base_us
-        self.pieces: list[Piece] = []
+        self.chunks: list[Chunk] = []
         self.locations: list[Location] = []
         self._whole = self._trimmed = 0
         self._next: dict[bytes, int] = {base.digest: 0}
         self._members: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epochs: list[tuple[int, int]] = list(epochs)
-        for piece in pieces:
-            self.append(piece)
+        for chunk in chunks:
+            self.append(chunk)
 
     @classmethod
-    def behind(cls, base: Base, pieces: Iterable[Piece] = ()) -> LogIndex:
+    def behind(cls, base: Base, chunks: Iterable[Chunk] = ()) -> LogIndex:
         """The log that follows `base`."""
-        return cls(base.place, base.members, pieces, epochs=base.epochs, base_us=base.time_us)
+        return cls(base.position, base.members, chunks, epochs=base.epochs, base_us=base.time_us)
 
     @property
     def tail(self) -> Bookmark:
         """The place of the last whole entry, `base` if there is none."""
-        return self.place(self._whole)
+        return self.position(self._whole)
 
     @property
     def tail_us(self) -> int:
@@ -77,29 +77,29 @@ class LogIndex:
         """Set the initial membership. Pieces that arrived earlier are kept."""
         self._members.insert(0, (-1, members))
 
-    def place(self, count: int) -> Bookmark:
+    def position(self, count: int) -> Bookmark:
         """The place where the first `count` pieces end."""
-        return self.pieces[count - 1].place if count else self.base
+        return self.chunks[count - 1].position if count else self.base
 
-    def find(self, place: Bookmark) -> int | None:
-        """How many pieces lead up to `place`, None if it is not in this log."""
-        end = self._next.get(place.digest)
+    def find(self, position: Bookmark) -> int | None:
+        """How many pieces lead up to `position`, None if it is not in this log."""
+        end = self._next.get(position.digest)
         return None if end is None else end - self._trimmed
 
     def whole(self, count: int) -> int:
         """The count of pieces up to the last whole entry within the first `count`."""
-        while count and not self.pieces[count - 1].last:
+        while count and not self.chunks[count - 1].last:
             count -= 1
         return count
 
     def base_at(self, count: int) -> Base | None:
         """Return the base after `count` pieces, which must end an entry. Return None if there are no members."""
-        place = self.place(count)
+        position = self.position(count)
         members = next((one for end, one in reversed(self._members) if end < count), None)
         if members is None:
             return None
-        epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= place.sequence)
-        return Base(place, members, epochs, self._time_us(count))
+        epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= position.sequence)
+        return Base(position, members, epochs, self._time_us(count))
 
     @property
     def first_base(self) -> Base | None:
@@ -107,53 +107,53 @@ class LogIndex:
         return self.base_at(0) or (Base(self.base, self._members[0][1]) if self._members else None)
 
     def _time_us(self, count: int) -> int:
-        return self.pieces[count - 1].time_us if count else self._base_us
+        return self.chunks[count - 1].time_us if count else self._base_us
 
-    def append(self, piece: Piece) -> None:
-        """Put `piece` at the end; raises `Corrupt` if it cannot stand there."""
-        place, last = piece.place, self.pieces[-1] if self.pieces else None
-        end = last.place if last else self.base
+    def append(self, chunk: Chunk) -> None:
+        """Put `chunk` at the end; raises `Corrupt` if it cannot stand there."""
+        position, last = chunk.position, self.chunks[-1] if self.chunks else None
+        end = last.position if last else self.base
         if last is None or last.last:  # it is the first of the next entry
-            fits = piece.number == 0 and place.sequence == end.sequence + 1 and place.epoch >= end.epoch
+            fits = chunk.number == 0 and position.sequence == end.sequence + 1 and position.epoch >= end.epoch
         else:  # it is the next of an entry that is not complete
-            same_entry = place.sequence == end.sequence and place.epoch == end.epoch
-            fits = same_entry and piece.number == last.number + 1
-        if not fits or (piece.kind is Kind.MEMBERS) != (piece.members is not None):
+            same_entry = position.sequence == end.sequence and position.epoch == end.epoch
+            fits = same_entry and chunk.number == last.number + 1
+        if not fits or (chunk.kind is Kind.MEMBERS) != (chunk.members is not None):
             raise Corrupt(
                 "the database's log",
-                f"entry {place}",
-                f"part {piece.number} of this entry arrived out of order",
+                f"entry {position}",
+                f"part {chunk.number} of this entry arrived out of order",
             )
-        self.pieces.append(piece)
-        count = len(self.pieces)
-        self._next[place.digest] = count + self._trimmed
-        if piece.last:
+        self.chunks.append(chunk)
+        count = len(self.chunks)
+        self._next[position.digest] = count + self._trimmed
+        if chunk.last:
             self._whole = count
-            if piece.members is not None:
-                self._members.append((count - 1, piece.members))
-        if not self.epochs or self.epochs[-1][0] != place.epoch:
-            note_epoch(self.epochs, place)
+            if chunk.members is not None:
+                self._members.append((count - 1, chunk.members))
+        if not self.epochs or self.epochs[-1][0] != position.epoch:
+            note_epoch(self.epochs, position)
 
     def trim(self, count: int, base: Base) -> None:
         """Drop the first `count` pieces, which end at `base`."""
-        for place in (self.base, *(piece.place for piece in self.pieces[: count - 1])):
-            del self._next[place.digest]
-        del self.pieces[:count], self.locations[:count]
+        for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
+            del self._next[position.digest]
+        del self.chunks[:count], self.locations[:count]
         self._trimmed += count
         self._whole -= count
-        self.base, self._base_us = base.place, base.time_us
+        self.base, self._base_us = base.position, base.time_us
         later = [(at - count, members) for at, members in self._members if at >= count]
         self._members = [(-1, base.members), *later]
 
     def cut(self, count: int) -> None:
         """Keep the first `count` pieces only."""
-        for piece in self.pieces[count:]:
-            del self._next[piece.place.digest]
-        del self.pieces[count:], self.locations[count:]
+        for chunk in self.chunks[count:]:
+            del self._next[chunk.position.digest]
+        del self.chunks[count:], self.locations[count:]
         self._whole = self.whole(count)
         while self._members and self._members[-1][0] >= count:
             self._members.pop()
-        end = self.place(count)
+        end = self.position(count)
         while self.epochs and self.epochs[-1][1] > end.sequence:
             self.epochs.pop()
 
@@ -167,16 +167,16 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
         time_us: The entry's timestamp.
     """
 
-    place: Bookmark
+    position: Bookmark
     members: Members
     epochs: tuple[tuple[int, int], ...] = ()
     time_us: int = 0
 
-    def after(self, pieces: Sequence[Piece]) -> Base:
+    def after(self, chunks: Sequence[Chunk]) -> Base:
         """Return the base after these pieces. They must follow this base and end with a complete entry."""
-        members = next((piece.members for piece in reversed(pieces) if piece.members), self.members)
+        members = next((chunk.members for chunk in reversed(chunks) if chunk.members), self.members)
         epochs = list(self.epochs)
-        for piece in pieces:
-            if not epochs or epochs[-1][0] != piece.place.epoch:
-                note_epoch(epochs, piece.place)
-        return Base(pieces[-1].place, members, tuple(epochs), pieces[-1].time_us)
+        for chunk in chunks:
+            if not epochs or epochs[-1][0] != chunk.position.epoch:
+                note_epoch(epochs, chunk.position)
+        return Base(chunks[-1].position, members, tuple(epochs), chunks[-1].time_us)

@@ -38,7 +38,7 @@ class Join(Message, frozen=True):
     former: str = ""
 
 
-class Found(Message, frozen=True):
+class Bootstrap(Message, frozen=True):
     """Make `members` the base of this incarnation's empty log, once.
 
     The log of a fork, or of a database that was rebuilt, begins behind `base`, whose epoch is thereby promised.
@@ -59,12 +59,13 @@ class Promise(Message, frozen=True):
 
 
 class Append(Message, frozen=True):
-    """Put `pieces` behind `previous`; with no pieces a heartbeat.
+    """Put `chunks` behind `previous`; with no pieces a heartbeat.
 
-    place: where the last of them ends (`previous` if there are none); the receiver computes it too and compares.
-    confirmed: the leader's newest confirmed entry; confirmed_us: the leader's wall clock at that confirmation.
-    To a replica, `incarnation` is empty, and `confirmed` is never behind `place`. The first message of a connection has
-    `epochs` too (see `Promised`), and `newest`: what `confirmed` would be without that.
+    position: where the last of them ends (`previous` if there are none); the receiver computes it too and compares.
+    committed: the leader's newest confirmed entry; committed_us: the leader's wall clock at that confirmation.
+    To a replica, `incarnation` is empty, and `committed` is never behind `position`.
+    The first message of a connection has
+    `epochs` too (see `Promised`), and `newest`: what `committed` would be without that.
     on_demand: the leader sends no periodic heartbeats, so its silence must not be reported.
     """
 
@@ -73,10 +74,10 @@ class Append(Message, frozen=True):
     epoch: int
     directory: str
     previous: Bookmark
-    pieces: list[bytes]
-    place: Bookmark
-    confirmed: Bookmark
-    confirmed_us: int = 0
+    chunks: list[bytes]
+    position: Bookmark
+    committed: Bookmark
+    committed_us: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
     newest: Bookmark | None = None
     on_demand: bool = False
@@ -102,7 +103,7 @@ class Rebase(Message, frozen=True):
     base: Base
 
 
-class Trim(Message, frozen=True):
+class Compact(Message, frozen=True):
     """Cold storage holds everything up to `held`, a confirmed entry: the log need not, as far as it is confirmed.
 
     epochs: the leader's table of epochs. A follower whose confirmed mark contradicts it trims nothing.
@@ -131,11 +132,11 @@ class Drop(Message, frozen=True):
 class Check(Message, frozen=True):
     """Ask which of these databases, each with this follower's incarnation in it, it does not hold. database: "".
 
-    confirmed: if not empty, a commit position for each holding. A log with another one also counts as not held.
+    committed: if not empty, a commit position for each holding. A log with another one also counts as not held.
     """
 
     holdings: tuple[tuple[str, str], ...]
-    confirmed: tuple[Bookmark | None, ...] = ()
+    committed: tuple[Bookmark | None, ...] = ()
 
 
 # To a primary
@@ -146,7 +147,7 @@ class Follow(Message, frozen=True):
 
     replica: str
     region: str
-    confirmed: Bookmark
+    committed: Bookmark
     epoch: int
 
 
@@ -159,7 +160,7 @@ class Joined(Message, frozen=True):
     incarnation: str
 
 
-class Founded(Message, frozen=True):
+class Bootstrapped(Message, frozen=True):
     """The log's base is written and synced."""
 
 
@@ -175,7 +176,7 @@ class Promised(Message, frozen=True):
     number: int
     epoch: int
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
     base: Bookmark
     members: Members
     epochs: tuple[tuple[int, int], ...] = ()
@@ -185,7 +186,7 @@ class Promised(Message, frozen=True):
 
 
 class Appended(Message, frozen=True):
-    """The log agrees with that append up to `place`, and (a follower) all of that is synced.
+    """The log agrees with that append up to `position`, and (a follower) all of that is synced.
 
     leased: the append renewed the lease; it does not while a higher promise waits for the lease to end.
     room: the disk has room for a good while; without it new writes should not be begun, but what is on its way
@@ -196,14 +197,14 @@ class Appended(Message, frozen=True):
 
     number: int
     epoch: int
-    place: Bookmark
+    position: Bookmark
     leased: bool = True
     room: bool = True
     founded: bool = True
     wall_us: int = 0
 
 
-class NoRoom(Message, frozen=True):
+class DiskFull(Message, frozen=True):
     """The disk is full: nothing of that append or promise was stored, and none counts. Both numbers are echoed."""
 
     number: int
@@ -219,7 +220,7 @@ class Mismatch(Message, frozen=True):
     number: int
     epoch: int
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
 
 
 class Refused(Message, frozen=True):
@@ -227,7 +228,7 @@ class Refused(Message, frozen=True):
 
     number: int
     epoch: int
-    confirmed: Bookmark | None = None
+    committed: Bookmark | None = None
 
 
 class Unknown(Message, frozen=True):
@@ -241,13 +242,13 @@ class Unknown(Message, frozen=True):
     dropped: bool = False
 
 
-class Pieces(Message, frozen=True):
-    """Pieces that follow `after`; what lies above `confirmed` is unconfirmed until the leader says so."""
+class Chunks(Message, frozen=True):
+    """Pieces that follow `after`; what lies above `committed` is unconfirmed until the leader says so."""
 
     after: Bookmark
-    pieces: list[bytes]
+    chunks: list[bytes]
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
 
 
 class Missing(Message, frozen=True):
@@ -263,14 +264,14 @@ class Missing(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The log has `place` in it, or begins with it, durably. Epoch and number are those of the request."""
+    """The log has `position` in it, or begins with it, durably. Epoch and number are those of the request."""
 
     number: int
     epoch: int
-    place: Bookmark
+    position: Bookmark
 
 
-class Trimmed(Message, frozen=True):
+class Compacted(Message, frozen=True):
     """The log begins behind `base` now."""
 
     base: Bookmark
@@ -282,7 +283,7 @@ class Holding(Message, frozen=True):
     incarnation: str
     promised: int
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
     members: Members
     lease_seconds: float
 
@@ -307,22 +308,22 @@ class Dropped(Message, frozen=True):
     """Nothing of that database is held here, durably, nor are there copies of it on this node."""
 
 
-ToFollower = Join | Found | Promise | Append | Read | Rebase | Trim | Release | Inspect | Drop
+ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | Release | Inspect | Drop
 FromFollower = (
     Joined
-    | Founded
+    | Bootstrapped
     | Promised
     | Appended
-    | NoRoom
+    | DiskFull
     | Mismatch
     | Refused
     | Unknown
-    | Pieces
+    | Chunks
     | Missing
     | Rebased
-    | Trimmed
+    | Compacted
     | Holding
     | Released
     | Dropped
 )
-RelayMessage = ToFollower | FromFollower | Follow | Diverged | Check | Lacking
+ReplicationMessage = ToFollower | FromFollower | Follow | Diverged | Check | Lacking

@@ -28,8 +28,8 @@ GUEST_BOUNDS: Final = Bounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
 class OnDemandPeer(Peer):
     """A peer that is silent only while a reply is due. Time without messages does not count."""
 
-    def __init__(self, peer_id: str, member: Member | None, place: Bookmark, now: float) -> None:
-        super().__init__(peer_id, member, place, now)
+    def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
+        super().__init__(peer_id, member, position, now)
         self._due_since = now
 
     @property
@@ -84,8 +84,8 @@ class OnDemandLeader(Leader):
     def _make_voters(self, members: Members, now: float) -> Voters:
         return _OnDemandVoters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, confirmed: Bookmark, now: float) -> Peer:
-        return OnDemandPeer(replica, None, confirmed, now)
+    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> Peer:
+        return OnDemandPeer(replica, None, committed, now)
 
     def has_work(self, now: float) -> bool:
         """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
@@ -122,7 +122,7 @@ class OnDemandLeader(Leader):
         return [
             self._shipping.heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is State.STREAMING and peer.told != self.confirmed
+            if peer.state is State.STREAMING and peer.told != self.committed
         ]
 
     def follower(self, name: str) -> list[OnDemandPeer]:
@@ -137,7 +137,7 @@ class OnDemandLeader(Leader):
         """See `Leader.tick`. The last tick before an idle period shrinks the window."""
         effects = super().tick(now)
         if self.window.size > IDLE_WINDOW_BYTES and not self.has_work(now):
-            self.window.shrink(IDLE_WINDOW_BYTES, self.confirmation.ordinal)
+            self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)
             effects += self._catching_up.begin_behind_window(now)
         return effects
 
@@ -149,5 +149,5 @@ class OnDemandLeader(Leader):
         if isinstance(peer, OnDemandPeer) and peer.is_awaited:
             return True
         return peer.connected and (
-            peer.state is not State.STREAMING or peer.told != self.confirmed or peer.low
+            peer.state is not State.STREAMING or peer.told != self.committed or peer.low
         )

@@ -20,7 +20,7 @@ import msgspec
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.gate import Queries, Respond, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
@@ -39,7 +39,7 @@ class Phase(enum.Enum):
     """The phases of a primary, in order."""
 
     TAKING_OVER = enum.auto()
-    CONFIRMING = enum.auto()
+    COMMITTING = enum.auto()
     REPLAYING = enum.auto()
     OPEN = enum.auto()
     OVER = enum.auto()
@@ -54,7 +54,7 @@ class Begin(msgspec.Struct, frozen=True):
 class Replay(msgspec.Struct, frozen=True):
     """Bring the database file up to this committed entry, then call `replayed`."""
 
-    place: Bookmark
+    position: Bookmark
 
 
 Effect = lead.Effect | take.Ask | Begin | Replay | Respond
@@ -109,9 +109,9 @@ class PrimaryCore:
         return tuple(peer.member for peer in self.leader.peers.values() if peer.member is not None)
 
     @property
-    def confirmed(self) -> Bookmark | None:
+    def committed(self) -> Bookmark | None:
         """The newest entry that this primary knows to be committed."""
-        return self.leader.confirmed if self.leader else None
+        return self.leader.committed if self.leader else None
 
     def has_work(self, now: float) -> bool:
         """Return whether `tick` is needed. Only another event can change the result from False to True."""
@@ -162,7 +162,7 @@ class PrimaryCore:
 
     def begin(self, adopted: take.Adopted, now: float) -> list[Effect]:
         """Start to lead from the adopted log, and commit the first entry of the new epoch."""
-        self.phase = Phase.CONFIRMING
+        self.phase = Phase.COMMITTING
         self.leader = self._make_leader(adopted, now)
         self.history = History(adopted.tail, adopted.epochs)
         self.queries = self._make_queries(self.leader, self.history)
@@ -192,12 +192,12 @@ class PrimaryCore:
         if self.leader:
             self.leader.lost(peer_id)
 
-    def follow(self, replica: str, confirmed: Bookmark, now: float) -> list[Effect]:
+    def follow(self, replica: str, committed: Bookmark, now: float) -> list[Effect]:
         """Start streaming to a replica. Raise `NotPrimary` if this primary is not ready or has been replaced."""
-        is_leading = self.phase in (Phase.REPLAYING, Phase.OPEN) and confirmed.epoch <= self.epoch
+        is_leading = self.phase in (Phase.REPLAYING, Phase.OPEN) and committed.epoch <= self.epoch
         if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
-        return self._carry(self.leader.follow(replica, confirmed, now), now)
+        return self._carry(self.leader.follow(replica, committed, now), now)
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
@@ -220,12 +220,12 @@ class PrimaryCore:
         return list(self.takeover.tick(now)) if isinstance(reply, m.Refused) else []
 
     def fetched(
-        self, peer_id: str, reply: m.FromFollower, pieces: Sequence[Piece], now: float
+        self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
     ) -> list[Effect]:
         """The answer to a `Fetch`."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
-        return self._carry(self.leader.fetched(peer_id, reply, pieces, now), now)
+        return self._carry(self.leader.fetched(peer_id, reply, chunks, now), now)
 
     def missing(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
@@ -233,16 +233,16 @@ class PrimaryCore:
             return []
         return self._carry(self.leader.missing(peer_id, first, now), now)
 
-    def committed(self, pieces: Sequence[Piece], now: float) -> list[Effect]:
+    def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Replicate new pieces from the database thread, in order."""
         if self.leader is None or self.history is None or self.phase is Phase.OVER:
             return []
-        for piece in pieces:
-            if piece.last:
-                self.history.extend(piece.place)
+        for chunk in chunks:
+            if chunk.last:
+                self.history.extend(chunk.position)
         if isinstance(self.leader, OnDemandLeader):
             self.leader.expect_absent(now)
-        return self._carry(self.leader.propose(pieces, now), now)
+        return self._carry(self.leader.propose(chunks, now), now)
 
     def finished(self, waiting: Waiting, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until it is safe to send. See `Queries.finished`."""
@@ -282,7 +282,7 @@ class PrimaryCore:
 
         This primary can then never open. The tail was not committed, so the next primary can adopt a shorter log.
         """
-        if self.phase is not Phase.CONFIRMING or self.leader is None or not self.leader.is_stranded(now):
+        if self.phase is not Phase.COMMITTING or self.leader is None or not self.leader.is_stranded(now):
             self._stranded_at = math.inf
         else:
             self._stranded_at = min(self._stranded_at, now)
@@ -301,7 +301,7 @@ class PrimaryCore:
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        peer, mark = leader.peers.get(peer_id), reply.confirmed
+        peer, mark = leader.peers.get(peer_id), reply.committed
         if peer is None or peer.member is None or mark is None or self.history is None:
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
@@ -331,11 +331,11 @@ class PrimaryCore:
             carried.append(effect)
             if isinstance(effect, lead.Fenced):
                 carried += self._end()
-            elif isinstance(effect, lead.Confirmed) and self.phase is Phase.CONFIRMING:
+            elif isinstance(effect, lead.Committed) and self.phase is Phase.COMMITTING:
                 self.phase = Phase.REPLAYING
-                carried.append(Replay(effect.place))
-            elif isinstance(effect, lead.Confirmed) and self.queries:
-                carried += self.queries.confirmed(effect.place, now)
+                carried.append(Replay(effect.position))
+            elif isinstance(effect, lead.Committed) and self.queries:
+                carried += self.queries.committed(effect.position, now)
         if self.queries and self.queries.leased:
             carried += self.queries.retry(now)
             if self.queries.leased:

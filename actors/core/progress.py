@@ -38,7 +38,7 @@ class Peer:
     Attributes:
         member: The follower, or None for a replica.
         next: The ordinal of the next piece to send.
-        next_place: The position before that piece.
+        next_position: The position before that piece.
         acked: The peer holds all pieces below this ordinal. A follower has also synced them.
         numbers_from: The message number of the latest probe.
         refuses: The peer does not know the database, or has discarded its log.
@@ -53,9 +53,9 @@ class Peer:
             probed.
     """
 
-    def __init__(self, peer_id: str, member: Member | None, place: Bookmark, now: float) -> None:
+    def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         self.id, self.member = peer_id, member
-        self.next_place = place
+        self.next_position = position
         self.state = State.AWAY
         self.next = 0
         self.acked = -1
@@ -63,7 +63,7 @@ class Peer:
         self.numbers_from = 0
         self.heard_at = now
         self.acknowledged_send = float("-inf")
-        self.place: Bookmark | None = None
+        self.position: Bookmark | None = None
         self.sent: Bookmark | None = None
         self._sent_at = float("-inf")
         self._inflight: deque[tuple[int, int, float]] = deque()
@@ -71,7 +71,7 @@ class Peer:
         self._stalled = False
         self.refuses = self.low = self.full = False
         self.reached: Bookmark | None = None
-        self.agreed = place
+        self.agreed = position
         self.told: Bookmark | None = None
         self.conflict: Bookmark | None = None
 
@@ -117,26 +117,26 @@ class Peer:
         self.reached = None
         self._reset(State.AWAY)
 
-    def probe(self, end: int, place: Bookmark, number: int, now: float) -> None:
-        """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `place`?"""
+    def probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
+        """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `position`?"""
         self._reset(State.PROBING)
-        self.next, self.next_place = end, place
+        self.next, self.next_position = end, position
         self.numbers_from, self._sent_at = number, now
 
-    def stream_from(self, ordinal: int, place: Bookmark) -> None:
-        """Start streaming at `ordinal`. The peer holds the log up to `place`."""
-        self.state, self.next, self.next_place = State.STREAMING, ordinal, place
-        self.place = self.sent = None
+    def stream_from(self, ordinal: int, position: Bookmark) -> None:
+        """Start streaming at `ordinal`. The peer holds the log up to `position`."""
+        self.state, self.next, self.next_position = State.STREAMING, ordinal, position
+        self.position = self.sent = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
         """Start a catch-up from the position `after`."""
         self._reset(State.CATCHING_UP)
-        self.place, self._sent_at = after, now
+        self.position, self._sent_at = after, now
 
-    def isolate(self, confirmed: Bookmark) -> None:
+    def isolate(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has confirmed another history, and stop reading from it."""
         self._reset(State.PROBING if self.connected else State.AWAY)
-        self.conflict, self.acked = confirmed, -1
+        self.conflict, self.acked = committed, -1
 
     def stall(self) -> None:
         """Record a failed catch-up read. The next tick retries it."""
@@ -148,9 +148,9 @@ class Peer:
         self._inflight_bytes += size
         self._sent_at = now
 
-    def sends_fetched(self, number: int, place: Bookmark, now: float) -> None:
-        """Record that fetched pieces up to `place` were sent."""
-        self.sent, self.numbers_from, self._sent_at = place, number, now
+    def sends_fetched(self, number: int, position: Bookmark, now: float) -> None:
+        """Record that fetched pieces up to `position` were sent."""
+        self.sent, self.numbers_from, self._sent_at = position, number, now
 
     def acknowledge(
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
@@ -183,4 +183,4 @@ class Peer:
         self._inflight.clear()
         self._inflight_bytes = 0
         self._stalled = False
-        self.place = self.sent = None
+        self.position = self.sent = None

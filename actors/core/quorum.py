@@ -103,7 +103,7 @@ class Voters:
         return self.members
 
 
-class Confirmation:
+class CommitIndex:
     """The leader's commit position.
 
     An entry is committed once a quorum of every member set has stored it. Only entries of the leader's own epoch are
@@ -111,15 +111,15 @@ class Confirmation:
 
     Attributes:
         ordinal: All pieces below this ordinal are committed.
-        place: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
+        position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
         agreed: A quorum has stored all pieces below this ordinal, which may be inside an entry.
         agreed_at: When `agreed` last advanced.
     """
 
-    def __init__(self, window: Window, voters: Voters, place: Bookmark, now: float) -> None:
+    def __init__(self, window: Window, voters: Voters, position: Bookmark, now: float) -> None:
         self._window, self._voters = window, voters
-        self.place, self.ordinal = place, 0
+        self.position, self.ordinal = position, 0
         self.agreed_at = now
         self.agreed = 0
 
@@ -129,11 +129,11 @@ class Confirmation:
         if ordinal <= former:
             return False
         self.agreed, self.agreed_at = ordinal, now
-        while not (piece := self._window.piece(ordinal - 1)).last:
+        while not (chunk := self._window.chunk(ordinal - 1)).last:
             ordinal -= 1
             if ordinal == former:  # what ends there, or before, has had its turn
                 return False
-        self.place, self.ordinal = piece.place, ordinal
+        self.position, self.ordinal = chunk.position, ordinal
         return True
 
     @property
@@ -142,6 +142,6 @@ class Confirmation:
         return self.ordinal > 0
 
     @property
-    def unconfirmed(self) -> int:
+    def uncommitted(self) -> int:
         """How many pieces wait for confirmation."""
         return self._window.end - self.ordinal

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece, check_end, count_same, describe_all
+from raylite.actors.core.chunk import Chunk, check_end, count_same, describe_all
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark
 
@@ -15,21 +15,21 @@ from raylite.policies.bookmark import Bookmark
 class Write(msgspec.Struct, frozen=True):
     """Put these pieces behind what is written; readers do not see them yet."""
 
-    pieces: Sequence[Piece]
+    chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
 
 
-class CutTo(msgspec.Struct, frozen=True):
-    """Take back everything behind `place`; readers have not seen it."""
+class Truncate(msgspec.Struct, frozen=True):
+    """Take back everything behind `position`; readers have not seen it."""
 
-    place: Bookmark
+    position: Bookmark
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Show everything up to this entry. confirmed_us: the leader's clock when it was confirmed, 0 if unknown."""
+    """Show everything up to this entry. committed_us: the leader's clock when it was confirmed, 0 if unknown."""
 
-    place: Bookmark
-    confirmed_us: int
+    position: Bookmark
+    committed_us: int
 
 
 class Rebuild(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class Answer(msgspec.Struct, frozen=True):
     message: m.FromFollower
 
 
-Effect = Write | CutTo | Publish | Rebuild | Answer
+Effect = Write | Truncate | Publish | Rebuild | Answer
 
 
 class ReplicaLog:
@@ -59,30 +59,30 @@ class ReplicaLog:
     def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
         self.database, self.published = database, published
         self.epoch = max(epoch, published.epoch)
-        self.held: list[Piece] = []
+        self.held: list[Chunk] = []
         self.history = History(published)
 
     @property
     def tail(self) -> Bookmark:
         """Where what is written ends."""
-        return self.held[-1].place if self.held else self.published
+        return self.held[-1].position if self.held else self.published
 
     def receive(self, message: m.Append) -> list[Effect]:
         """The effects of a leader's append; raises `Corrupt`, unchanged, if it is not what it says."""
         if message.epoch < self.epoch:
             return [Answer(m.Refused(self.database, message.number, self.epoch))]
-        pieces = self.describe(message.previous, message.pieces)
-        check_end(pieces, message.place)
+        chunks = self.describe(message.previous, message.chunks)
+        check_end(chunks, message.position)
         self.epoch = message.epoch
         if message.epochs:
             self.history.learn_epochs(message.epochs)
-        start = self._start(message.previous, pieces)
+        start = self._start(message.previous, chunks)
         if start is None:
             return [Answer(self._mismatch(message))]
         skip, kept = start
-        effects = self._extend(kept, pieces[skip:], message.pieces[skip:])
+        effects = self._extend(kept, chunks[skip:], message.chunks[skip:])
         effects += self._publish(message)
-        return [*effects, Answer(m.Appended(self.database, message.number, message.epoch, message.place))]
+        return [*effects, Answer(m.Appended(self.database, message.number, message.epoch, message.position))]
 
     def diverged(self, message: m.Diverged) -> list[Effect]:
         """A leader says that its log lacks what this copy shows."""
@@ -103,46 +103,46 @@ class ReplicaLog:
     def _mismatch(self, message: m.Append) -> m.Mismatch:
         return m.Mismatch(self.database, message.number, message.epoch, self.tail, self.published)
 
-    def _start(self, previous: Bookmark, pieces: Sequence[Piece]) -> tuple[int, int] | None:
-        """(how many of `pieces` lie at or below `published`, how many of `held` precede the rest); None: unknown."""
+    def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
+        """(how many of `chunks` lie at or below `published`, how many of `held` precede the rest); None: unknown."""
         if previous.digest == self.published.digest:
             return 0, 0
-        for count, piece in enumerate(self.held, 1):
-            if piece.place.digest == previous.digest:
+        for count, chunk in enumerate(self.held, 1):
+            if chunk.position.digest == previous.digest:
                 return 0, count
-        for skip, piece in enumerate(pieces, 1):
-            if piece.place.digest == self.published.digest:
+        for skip, chunk in enumerate(chunks, 1):
+            if chunk.position.digest == self.published.digest:
                 return skip, 0
         return None
 
-    def _extend(self, kept: int, pieces: Sequence[Piece], encoded: Sequence[bytes]) -> list[Effect]:
-        same = count_same(self.held[kept:], pieces)
-        if same == len(pieces):
+    def _extend(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
+        same = count_same(self.held[kept:], chunks)
+        if same == len(chunks):
             return []
         effects = self._cut(kept + same)
-        self.held += pieces[same:]
-        return [*effects, Write(pieces[same:], encoded[same:])]
+        self.held += chunks[same:]
+        return [*effects, Write(chunks[same:], encoded[same:])]
 
     def _cut(self, count: int) -> list[Effect]:
         if count == len(self.held):
             return []
         del self.held[count:]
-        return [CutTo(self.tail)]
+        return [Truncate(self.tail)]
 
     def _publish(self, message: m.Append) -> list[Effect]:
-        count = self._confirmed_count(message.confirmed)
+        count = self._committed_count(message.committed)
         if not count:
             return []
-        for piece in self.held[:count]:
-            if piece.last:
-                self.history.extend(piece.place)
-        self.published = self.held[count - 1].place
+        for chunk in self.held[:count]:
+            if chunk.last:
+                self.history.extend(chunk.position)
+        self.published = self.held[count - 1].position
         del self.held[:count]
-        return [Publish(self.published, message.confirmed_us)]
+        return [Publish(self.published, message.committed_us)]
 
-    def _confirmed_count(self, confirmed: Bookmark) -> int:
+    def _committed_count(self, committed: Bookmark) -> int:
         """How many held pieces the confirmation covers: none unless the very entry that it names is held."""
-        for count, piece in enumerate(self.held, 1):
-            if piece.last and piece.place.digest == confirmed.digest:
+        for count, chunk in enumerate(self.held, 1):
+            if chunk.last and chunk.position.digest == committed.digest:
                 return count
         return 0

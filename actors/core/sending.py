@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raylite.actors.core.progress import Peer
-from raylite.actors.core.quorum import Confirmation
+from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.window import Window
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -19,8 +19,8 @@ class Ship(msgspec.Struct, frozen=True):
     previous: Bookmark
     first: int
     end: int
-    place: Bookmark
-    confirmed: Bookmark
+    position: Bookmark
+    committed: Bookmark
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -30,13 +30,13 @@ class Bounds(msgspec.Struct, frozen=True):
         window_bytes: Size of the window.
         append_bytes: Size of one append.
         inflight_bytes: Unacknowledged data per peer.
-        ahead_pieces: If more pieces than this are uncommitted, replicas receive them before the commit.
+        ahead_chunks: If more pieces than this are uncommitted, replicas receive them before the commit.
     """
 
     window_bytes: int = limits.WINDOW_BYTES
     append_bytes: int = limits.APPEND_BYTES
     inflight_bytes: int = limits.PEER_INFLIGHT_BYTES
-    ahead_pieces: int = limits.REPLICA_AHEAD_PIECES
+    ahead_chunks: int = limits.REPLICA_AHEAD_CHUNKS
 
 
 DEFAULT_BOUNDS = Bounds()
@@ -45,8 +45,8 @@ DEFAULT_BOUNDS = Bounds()
 class Shipping:
     """Builds appends, heartbeats and probes. `number` is the latest message number, shared by all peers."""
 
-    def __init__(self, window: Window, confirmation: Confirmation, bounds: Bounds) -> None:
-        self._window, self._confirmation, self._bounds = window, confirmation, bounds
+    def __init__(self, window: Window, commit_index: CommitIndex, bounds: Bounds) -> None:
+        self._window, self._commit_index, self._bounds = window, commit_index, bounds
         self.number = 0
 
     def pump(self, peer: Peer, now: float) -> list[Ship]:
@@ -56,22 +56,22 @@ class Shipping:
         both the entry and its commit.
         """
         shipped: list[Ship] = []
-        ahead = peer.member is not None or self._confirmation.unconfirmed > self._bounds.ahead_pieces
-        limit = self._window.end if ahead else self._confirmation.ordinal
+        ahead = peer.member is not None or self._commit_index.uncommitted > self._bounds.ahead_chunks
+        limit = self._window.end if ahead else self._commit_index.ordinal
         while peer.next < limit and peer.has_room(self._bounds.inflight_bytes):
-            first, previous = peer.next, peer.next_place
-            end, last = first + 1, self._window.piece(first)
+            first, previous = peer.next, peer.next_position
+            end, last = first + 1, self._window.chunk(first)
             size = last.size
             while (
                 end < limit
-                and size + (following := self._window.piece(end)).size <= self._bounds.append_bytes
+                and size + (following := self._window.chunk(end)).size <= self._bounds.append_bytes
             ):
                 end, size, last = end + 1, size + following.size, following
             self.number += 1
             peer.sends(self.number, size, now)
-            peer.next, peer.next_place = end, last.place
+            peer.next, peer.next_position = end, last.position
             mark = peer.told = self._mark(peer, end)
-            shipped.append(Ship(peer.id, self.number, previous, first, end, last.place, mark))
+            shipped.append(Ship(peer.id, self.number, previous, first, end, last.position, mark))
         return shipped
 
     def push(self, peer: Peer, now: float) -> list[Ship]:
@@ -82,18 +82,18 @@ class Shipping:
         """A message without pieces."""
         self.number += 1
         peer.sends(self.number, 0, now)
-        place = peer.next_place if peer.place is None else peer.place
+        position = peer.next_position if peer.position is None else peer.position
         mark = peer.told = self._mark(peer, peer.next)
-        return Ship(peer.id, self.number, place, peer.next, peer.next, place, mark)
+        return Ship(peer.id, self.number, position, peer.next, peer.next, position, mark)
 
     def probe(self, peer: Peer, now: float) -> Ship:
         """Ask the peer whether it holds the whole log."""
         end = self._window.end
-        peer.probe(end, self._window.place(end), self.number + 1, now)
+        peer.probe(end, self._window.position(end), self.number + 1, now)
         return self.heartbeat(peer, now)
 
     def _mark(self, peer: Peer, end: int) -> Bookmark:
         """Return the commit position for a message that ends at `end`. For a replica it is capped at `end`."""
-        if peer.member is not None or end >= self._confirmation.ordinal:
-            return self._confirmation.place
-        return self._window.place(self._window.whole(end))
+        if peer.member is not None or end >= self._commit_index.ordinal:
+            return self._commit_index.position
+        return self._window.position(self._window.whole(end))

@@ -26,14 +26,14 @@ class Ask(msgspec.Struct, frozen=True):
 class Adopted(msgspec.Struct, frozen=True):
     """A quorum promised: go on from `tail`, which `source` holds.
 
-    confirmed: the highest confirmed mark among the answers; epochs: of the adopted log; tail_us: its last time;
+    committed: the highest confirmed mark among the answers; epochs: of the adopted log; tail_us: its last time;
     clock_us: what to add to this process's own seconds, in microseconds, to have the time that the middle one of those
     who promised shows, so that no single wrong clock dates a reign's entries; None if none said.
     """
 
     epoch: int
     tail: Bookmark
-    confirmed: Bookmark
+    committed: Bookmark
     source: Member
     members: Members
     epochs: tuple[tuple[int, int], ...]
@@ -111,9 +111,9 @@ class Takeover:
         """Skip the epochs up to one that is known to have been used, so that the first attempt is not refused."""
         self._highest = max(self._highest, epoch)
 
-    def require(self, confirmed: Bookmark | None) -> None:
+    def require(self, committed: Bookmark | None) -> None:
         """Do not go on without the absent members unless the log reaches this entry. None lifts the condition."""
-        self.required, self.expects_evidence = confirmed, False
+        self.required, self.expects_evidence = committed, False
 
     def decide(self, now: float) -> Adopted | None:
         """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
@@ -193,8 +193,8 @@ class Takeover:
             if any(member not in self.members.everyone for member in newest.everyone):
                 self._next_ask = 0.0
             self.members = newest
-        confirmed = max((self.promises[member].confirmed for member in supporters), key=_rank)
-        is_whole = best.tail.sequence >= confirmed.sequence
+        committed = max((self.promises[member].committed for member in supporters), key=_rank)
+        is_whole = best.tail.sequence >= committed.sequence
         if self.epoch <= self._highest or not is_whole or not is_quorum(self.members, supporters):
             return None
         self.awaited = self._find_awaited()
@@ -203,7 +203,7 @@ class Takeover:
         clocks = sorted(self._clocks.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
         self.adopted = Adopted(
-            self.epoch, best.tail, confirmed, source, self.members, best.epochs, best.tail_us, clock_us
+            self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_us, clock_us
         )
         return self.adopted
 
@@ -218,8 +218,8 @@ class Takeover:
             member
             for member, one in self.promises.items()
             if one is candidate
-            or history.contains(one.confirmed)
-            or one.confirmed.sequence > one.tail.sequence
+            or history.contains(one.committed)
+            or one.committed.sequence > one.tail.sequence
         ]
 
     def _find_awaited(self) -> tuple[Member, ...]:
@@ -258,5 +258,5 @@ class Takeover:
         return False
 
 
-def _rank(place: Bookmark) -> tuple[int, int]:
-    return place.epoch, place.sequence
+def _rank(position: Bookmark) -> tuple[int, int]:
+    return position.epoch, position.sequence

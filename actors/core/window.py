@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.policies.bookmark import Bookmark
 
 
@@ -25,43 +25,43 @@ class Window:
         self.start = start
         self.first = self.end = 0
         self.size = self.added = 0
-        self._pieces: deque[Piece] = deque()
+        self._chunks: deque[Chunk] = deque()
         self._ordinals: dict[bytes, int] = {start.digest: 0}
 
-    def add(self, piece: Piece) -> None:
+    def add(self, chunk: Chunk) -> None:
         """Put a piece at the end."""
-        self._pieces.append(piece)
+        self._chunks.append(chunk)
         self.end += 1
-        self._ordinals[piece.place.digest] = self.end
-        self.size += piece.size
-        self.added += piece.size
+        self._ordinals[chunk.position.digest] = self.end
+        self.size += chunk.size
+        self.added += chunk.size
 
-    def piece(self, ordinal: int) -> Piece:
+    def chunk(self, ordinal: int) -> Chunk:
         """The piece of this ordinal."""
-        return self._pieces[ordinal - self.first]
+        return self._chunks[ordinal - self.first]
 
-    def run(self, first: int, end: int) -> Sequence[Piece]:
+    def run(self, first: int, end: int) -> Sequence[Chunk]:
         """The pieces from ordinal `first` to before `end`."""
-        return [self._pieces[ordinal - self.first] for ordinal in range(first, end)]
+        return [self._chunks[ordinal - self.first] for ordinal in range(first, end)]
 
-    def place(self, ordinal: int) -> Bookmark:
+    def position(self, ordinal: int) -> Bookmark:
         """The place where everything below `ordinal` ends."""
-        return self._pieces[ordinal - 1 - self.first].place if ordinal > self.first else self.start
+        return self._chunks[ordinal - 1 - self.first].position if ordinal > self.first else self.start
 
-    def find(self, place: Bookmark) -> int | None:
-        """The ordinal that follows `place`, None if it lies outside."""
-        return self._ordinals.get(place.digest)
+    def find(self, position: Bookmark) -> int | None:
+        """The ordinal that follows `position`, None if it lies outside."""
+        return self._ordinals.get(position.digest)
 
     def whole(self, ordinal: int) -> int:
         """The end of the last whole entry at or below `ordinal`."""
-        while ordinal > self.first and not self.piece(ordinal - 1).last:
+        while ordinal > self.first and not self.chunk(ordinal - 1).last:
             ordinal -= 1
         return ordinal
 
     def shrink(self, limit: int, keep: int) -> None:
         """Forget whole entries below ordinal `keep` until at most `limit` bytes are left."""
         while self.size > limit:
-            count = next((i for i, piece in enumerate(self._pieces, 1) if piece.last), None)
+            count = next((i for i, chunk in enumerate(self._chunks, 1) if chunk.last), None)
             if count is None or self.first + count > keep:
                 return
             self._forget(count)
@@ -69,7 +69,7 @@ class Window:
     def _forget(self, count: int) -> None:
         for _ in range(count):
             del self._ordinals[self.start.digest]
-            piece = self._pieces.popleft()
-            self.start = piece.place
+            chunk = self._chunks.popleft()
+            self.start = chunk.position
             self.first += 1
-            self.size -= piece.size
+            self.size -= chunk.size

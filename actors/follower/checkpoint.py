@@ -42,12 +42,12 @@ class Awaited(enum.IntEnum):
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True):
-    """One database. members: None before it was founded, and then `place` is its origin."""
+    """One database. members: None before it was founded, and then `position` is its origin."""
 
     database: str
     incarnation: str
     promised: int
-    place: Bookmark
+    position: Bookmark
     members: Members | None
     epochs: tuple[tuple[int, int], ...]
     time_us: int
@@ -58,7 +58,7 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
     @property
     def base(self) -> Base | None:
         """Where its log begins, None if that is its origin and it was not founded yet."""
-        return Base(self.place, self.members, self.epochs, self.time_us) if self.members else None
+        return Base(self.position, self.members, self.epochs, self.time_us) if self.members else None
 
 
 class State(Protocol):
@@ -89,10 +89,10 @@ def keep(state: State, first: int) -> Kept:
     elif held.begins_in >= first and not state.gave_up:
         awaited = Awaited.BASE
     start = held.start
-    place, members = held.base, start.members if start else None
+    position, members = held.base, start.members if start else None
     epochs, time_us = (start.epochs, start.time_us) if start else ((), 0)
     return Kept(
-        state.database, state.incarnation, state.promised, place, members, epochs, time_us, awaited,
+        state.database, state.incarnation, state.promised, position, members, epochs, time_us, awaited,
         state.gave_up, state.dropped,
     )  # fmt: skip
 

@@ -60,7 +60,7 @@ class Follower(Service):
     ) -> None:
         """directory: within its node's data directory; files: the disk of its journal, if not the system's."""
         super().__init__(name, region, settings, around)
-        self._directory, self._files = self.place(directory), files
+        self._directory, self._files = self.path(directory), files
         self._logs: StoredLogs | None = None
         self._unopened: Error | None = None
         self._tried = asyncio.Event()
@@ -74,7 +74,7 @@ class Follower(Service):
 
     async def prefetch(self, database_id: str) -> None:
         """Download a database for a primary that is about to move to this node. See `prefetch`."""
-        await prefetch(self.settings, database_id, self.place(copy_directory(database_id, "primary")))
+        await prefetch(self.settings, database_id, self.path(copy_directory(database_id, "primary")))
 
     async def observe(self, pid: int) -> progress.Progress:
         """Return the progress of the event loop of an actor's process on this node."""
@@ -97,12 +97,12 @@ class Follower(Service):
         match payload:
             case m.Drop():
                 return self._without_copies(payload.database, self._logs.receive(payload))
-            case m.Trim() if boottime() >= self._look_at:
+            case m.Compact() if boottime() >= self._look_at:
                 return self._trim(self._logs, payload)
             case _:
                 return self._logs.receive(payload)
 
-    async def _trim(self, logs: StoredLogs, payload: m.Trim) -> Payload | None:
+    async def _trim(self, logs: StoredLogs, payload: m.Compact) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         # One check at a time, because it may hang. The others wait: a hibernating primary sends its trim once.
         try:
@@ -135,10 +135,10 @@ class Follower(Service):
         answer = await _answered(reply)
         if isinstance(answer, m.Dropped):
             try:
-                await threads.run(remove_copies, self.place(os.path.join("databases", database)))
+                await threads.run(remove_copies, self.path(os.path.join("databases", database)))
             except Unreachable:
                 return m.Unknown(database, 0, dropped=True)
-            await threads.run(forget, self.place("past"), database)
+            await threads.run(forget, self.path("past"), database)
         return answer
 
     # The journal
@@ -180,7 +180,7 @@ class Follower(Service):
         def work() -> Journal:
             journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
             if kind := network_file_system(self._directory):  # the start checked only the nodes of that time
-                log.note(log.Event("problem", network_warning(str(self.place("")), kind)))
+                log.note(log.Event("problem", network_warning(str(self.path("")), kind)))
             return journal
 
         return await threads.run(work, discard=Journal.close)
@@ -242,7 +242,7 @@ class Follower(Service):
 
     async def _remove_leftovers(self) -> None:
         """Delete unused database copies periodically, so that they do not fill the disk."""
-        leftovers = Leftovers(self.place("databases"))
+        leftovers = Leftovers(self.path("databases"))
         while True:
             await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)

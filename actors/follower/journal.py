@@ -22,7 +22,7 @@ from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Assembled, Awaited, Checkpoint, Kept
 from raylite.actors.follower.ownership import Owner, claim
 from raylite.actors.follower.records import (
-    PLACE_BYTES,
+    POSITION_BYTES,
     SALT_BYTES,
     SYNCED,
     Kind,
@@ -229,7 +229,7 @@ class Journal:
         base, some = part.start, "an incarnation"
         state = Recovered.kept(
             Kept(
-                database, some, 0, base.place, base.members, base.epochs, base.time_us, Awaited.NOTHING, False, False
+                database, some, 0, base.position, base.members, base.epochs, base.time_us, Awaited.NOTHING, False, False
             )
         )  # fmt: skip
         for number in range(part.first, part.last + 1):
@@ -293,12 +293,12 @@ class Journal:
     def _read(self, descriptor: int, location: Location) -> bytes:
         data = memoryview(self._files.pread(descriptor, location.size, location.offset))
         head = decode_head(data, 0, location.offset, self._salts[location.segment])
-        if head is None or head.kind != Kind.PIECE or head.end - head.start != len(data):
+        if head is None or head.kind != Kind.CHUNK or head.end - head.start != len(data):
             raise _damaged(location, "invalid record header")
         payload = data[head.payload - head.start :]
         if zlib.crc32(payload) != head.checksum:
             raise _damaged(location, "checksum mismatch")
-        return bytes(payload[PLACE_BYTES:])
+        return bytes(payload[POSITION_BYTES:])
 
     @contextmanager
     def _opened(self, segment: int) -> Generator[int]:

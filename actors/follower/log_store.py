@@ -19,12 +19,12 @@ from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreDropped, StoreGaveUp, StorePiece
+from raylite.actors.core.log_effects import StoreBase, StoreChunk, StoreCommitted, StoreDropped, StoreGaveUp
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.follower.checkpoint import Entries
 from raylite.actors.follower.journal import SMALL_BYTES, Journal
 from raylite.actors.follower.pins import Pins
-from raylite.actors.follower.records import HEAD_BYTES, PLACE_BYTES, Record, StoreJoined
+from raylite.actors.follower.records import HEAD_BYTES, POSITION_BYTES, Record, StoreJoined
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import Hold
@@ -146,21 +146,21 @@ class StoredLogs:
         """
         log = self._logs[database]
         if history is not None and log.conflicts_with(history):
-            self.conflicts[database] = log.confirmed
+            self.conflicts[database] = log.committed
             return
         self.journal.reserve(SMALL_BYTES)
         self._join(database)
 
     def check(self, payload: m.Check) -> m.Lacking:
         """Which of these databases have no log here, or another incarnation's; this takes no disk."""
-        positions = chain(payload.confirmed, repeat(None))
+        positions = chain(payload.committed, repeat(None))
         lacking = (
             name
-            for (name, incarnation), confirmed in zip(payload.holdings, positions, strict=False)
+            for (name, incarnation), committed in zip(payload.holdings, positions, strict=False)
             if (log := self._logs.get(name)) is None
             or log.gave_up
             or log.incarnation != incarnation
-            or confirmed not in (None, log.confirmed)
+            or committed not in (None, log.committed)
         )
         return m.Lacking("", tuple(lacking))
 
@@ -179,7 +179,7 @@ class StoredLogs:
             self._answer(reply, self._without_log(payload))  # that it is deleted may just have been written
             return reply
         try:
-            self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Trim))
+            self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Compact))
             if log is None and not self.journal.has_room:
                 return to_failure(
                     self.full
@@ -281,12 +281,12 @@ class StoredLogs:
             try:
                 locations = self.journal.write(records)
             except StorageFull as error:
-                if any(not isinstance(record.change, StoreConfirmed) for record in records):
+                if any(not isinstance(record.change, StoreCommitted) for record in records):
                     self._crash(error)  # more than was reserved: our bug, and nothing to vouch for
                     raise
                 records, locations = [], []  # a lower mark is as true
             for record, location in zip(records, locations, strict=True):
-                if isinstance(record.change, StorePiece):
+                if isinstance(record.change, StoreChunk):
                     log.held.index.locations.append(location)
                     self._indexed[log.database] = log
                 elif isinstance(record.change, StoreBase):
@@ -371,32 +371,32 @@ class StoredLogs:
     ) -> None:
         """Answers with the pieces that `read` returns."""
         try:
-            pieces = await threads.run(read)
+            chunks = await threads.run(read)
         except Corrupt as error:
             is_held = effect.after == log.base or effect.after.sequence > log.base.sequence
             if is_held and not (log.dropped or log.gave_up):
                 self._crash(error)
                 return
-            pieces = None  # it was trimmed meanwhile
+            chunks = None  # it was trimmed meanwhile
         answer = (
             log.missing(effect.after)
-            if pieces is None
-            else m.Pieces(log.database, effect.after, pieces, effect.tail, effect.confirmed)
+            if chunks is None
+            else m.Chunks(log.database, effect.after, chunks, effect.tail, effect.committed)
         )
         self._answer(cast("Later[Payload]", effect.to), answer)
 
 
 def _most_bytes(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
     """Return an upper bound on the bytes that a request writes, not counting a lone commit position."""
-    record = HEAD_BYTES + len(payload.database.encode()) + PLACE_BYTES
+    record = HEAD_BYTES + len(payload.database.encode()) + POSITION_BYTES
     match payload:
-        case m.Append() if payload.pieces or (log and payload.epoch > log.allegiance.promised):
-            return record * (_RECORDS + len(payload.pieces)) + sum(map(len, payload.pieces))
+        case m.Append() if payload.chunks or (log and payload.epoch > log.allegiance.promised):
+            return record * (_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
         case m.Append() | m.Inspect() | m.Read():
             return 0
-        case m.Found() | m.Rebase():
+        case m.Bootstrap() | m.Rebase():
             return record * _RECORDS + len(msgspec.msgpack.encode(payload))
-        case m.Trim() if log:
+        case m.Compact() if log:
             return record * _RECORDS + 2 * len(msgspec.msgpack.encode((log.index.members, log.index.epochs)))
         case _:
             return record * _RECORDS

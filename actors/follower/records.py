@@ -25,13 +25,13 @@ import msgspec
 from raylite.actors.core.chunk import check_version, decode_members, encode_members
 from raylite.actors.core.log_effects import (
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base, Location
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
@@ -44,7 +44,7 @@ SALT_BYTES = 8
 _FIXED = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
 CHECKSUM = struct.Struct(">I")
 _EPOCH = struct.Struct(">Q")
-PLACE_BYTES = PACKED_BYTES
+POSITION_BYTES = PACKED_BYTES
 HEAD_BYTES = _FIXED.size + CHECKSUM.size
 ID_BYTES = 255
 
@@ -56,11 +56,11 @@ class StoreJoined(msgspec.Struct, frozen=True):
 
 
 Change = (
-    StorePiece
-    | StoreConfirmed
+    StoreChunk
+    | StoreCommitted
     | StorePromise
-    | StoreCut
-    | StoreFounded
+    | StoreTruncate
+    | StoreBootstrap
     | StoreBase
     | StoreJoined
     | StoreGaveUp
@@ -79,11 +79,11 @@ class Kind(enum.IntEnum):
     """The type of a journal record."""
 
     JOINED = 1
-    FOUNDED = 2
+    BOOTSTRAPPED = 2
     PROMISED = 3
-    PIECE = 4
+    CHUNK = 4
     CUT = 5
-    CONFIRMED = 6
+    COMMITTED = 6
     GAVE_UP = 7
     SYNCED = 8
     REBASED = 9
@@ -91,7 +91,7 @@ class Kind(enum.IntEnum):
 
 
 _KINDS = frozenset(map(int, Kind))
-LAZY = frozenset((Kind.CONFIRMED, Kind.SYNCED))
+LAZY = frozenset((Kind.COMMITTED, Kind.SYNCED))
 """Kinds that nothing waits for: a log without them is as true."""
 
 
@@ -131,16 +131,16 @@ def take_apart(record: Record) -> Parts:
     if len(database) > ID_BYTES:
         raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
     match record.change:
-        case StorePiece(piece, encoded):
-            return Parts(Kind.PIECE, database, piece.place.pack(), encoded)
-        case StoreConfirmed(place):
-            return Parts(Kind.CONFIRMED, database, place.pack())
+        case StoreChunk(chunk, encoded):
+            return Parts(Kind.CHUNK, database, chunk.position.pack(), encoded)
+        case StoreCommitted(position):
+            return Parts(Kind.COMMITTED, database, position.pack())
         case StorePromise(epoch):
             return Parts(Kind.PROMISED, database, _EPOCH.pack(epoch))
-        case StoreCut(place):
-            return Parts(Kind.CUT, database, place.pack())
-        case StoreFounded(members):
-            return Parts(Kind.FOUNDED, database, encode_members(members))
+        case StoreTruncate(position):
+            return Parts(Kind.CUT, database, position.pack())
+        case StoreBootstrap(members):
+            return Parts(Kind.BOOTSTRAPPED, database, encode_members(members))
         case StoreBase(base):
             return Parts(Kind.REBASED, database, msgspec.msgpack.encode(base))
         case StoreJoined(incarnation):
@@ -155,22 +155,22 @@ def check_readable(kind: int, payload: memoryview) -> None:
     """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a piece version that is unknown."""
     if kind not in _KINDS:
         raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
-    if kind == Kind.PIECE:
-        check_version(payload[PLACE_BYTES:], "a log entry in a journal")
+    if kind == Kind.CHUNK:
+        check_version(payload[POSITION_BYTES:], "a log entry in a journal")
 
 
 def decode_change(kind: int, payload: memoryview) -> Change:
     """Decode the payload of any record except a PIECE. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
-            case Kind.CONFIRMED:
-                return StoreConfirmed(_only_place(payload))
+            case Kind.COMMITTED:
+                return StoreCommitted(_only_position(payload))
             case Kind.PROMISED:
                 return StorePromise(_EPOCH.unpack(payload)[0])
             case Kind.CUT:
-                return StoreCut(_only_place(payload))
-            case Kind.FOUNDED:
-                return StoreFounded(decode_members(bytes(payload)))
+                return StoreTruncate(_only_position(payload))
+            case Kind.BOOTSTRAPPED:
+                return StoreBootstrap(decode_members(bytes(payload)))
             case Kind.REBASED:
                 return StoreBase(msgspec.msgpack.decode(payload, type=Base))
             case Kind.JOINED:
@@ -189,21 +189,21 @@ def decode_change(kind: int, payload: memoryview) -> Change:
         ) from error
 
 
-def decode_place(payload: memoryview) -> Bookmark:
+def decode_position(payload: memoryview) -> Bookmark:
     """The bookmark at the beginning of a payload; raises `Corrupt` if that is shorter."""
-    if len(payload) < PLACE_BYTES:
+    if len(payload) < POSITION_BYTES:
         raise Corrupt(
             "a follower's journal",
             "a record's bookmark",
-            f"record is truncated: {len(payload)} bytes, expected {PLACE_BYTES}",
+            f"record is truncated: {len(payload)} bytes, expected {POSITION_BYTES}",
         )
-    return Bookmark.unpack(payload[:PLACE_BYTES])
+    return Bookmark.unpack(payload[:POSITION_BYTES])
 
 
-def _only_place(payload: memoryview) -> Bookmark:
-    if len(payload) != PLACE_BYTES:
-        raise ValueError(f"bookmark has {len(payload)} bytes, expected {PLACE_BYTES}")
-    return decode_place(payload)
+def _only_position(payload: memoryview) -> Bookmark:
+    if len(payload) != POSITION_BYTES:
+        raise ValueError(f"bookmark has {len(payload)} bytes, expected {POSITION_BYTES}")
+    return decode_position(payload)
 
 
 class Encoder:

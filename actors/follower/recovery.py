@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log_effects import StoreCut, StoreGaveUp
+from raylite.actors.core.log_effects import StoreGaveUp, StoreTruncate
 from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.records import (
@@ -158,7 +158,7 @@ class Recovery:
             state.settle()
             tail = state.held.index.tail
             if state.end != tail:
-                cut = StoreCut(tail)
+                cut = StoreTruncate(tail)
                 state.apply(cut, encoder.add(take_apart(Record(state.database, cut))))
             if state.gave_up and not state.noted:
                 encoder.add(take_apart(Record(state.database, StoreGaveUp())))

@@ -6,28 +6,28 @@ from raylite.actors.core.chunk import describe
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import (
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Location, LogIndex
 from raylite.actors.follower.checkpoint import Awaited, Kept
 from raylite.actors.follower.records import (
-    PLACE_BYTES,
+    POSITION_BYTES,
     Change,
     Kind,
     StoreJoined,
     decode_change,
-    decode_place,
+    decode_position,
 )
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 
-_InLog = StorePiece | StoreConfirmed | StoreCut | StorePromise | StoreFounded | StoreBase
+_InLog = StoreChunk | StoreCommitted | StoreTruncate | StorePromise | StoreBootstrap | StoreBase
 
 
 class Recovered:
@@ -77,7 +77,7 @@ class Recovered:
     @property
     def end(self) -> Bookmark:
         """The place of the last piece, whether or not it completes its entry."""
-        return self.index.place(len(self.index.pieces))
+        return self.index.position(len(self.index.chunks))
 
     def forget(self, segment: int) -> None:
         """See `HeldLog.forget`."""
@@ -103,19 +103,19 @@ class Recovered:
 
     def replay(self, kind: int, payload: memoryview, location: Location) -> None:
         """`apply` for a record read from disk; a piece is checked by the digest of the log before it."""
-        if kind != Kind.PIECE:
+        if kind != Kind.CHUNK:
             self.apply(decode_change(kind, payload), location)
         elif self._awaited is Awaited.JOINED or self.gave_up:
             pass
         elif not self._detached or self._attaches(payload, location):
-            encoded = payload[PLACE_BYTES:]
-            piece = describe(self.end, encoded)
-            if piece.place != decode_place(payload):
+            encoded = payload[POSITION_BYTES:]
+            chunk = describe(self.end, encoded)
+            if chunk.position != decode_position(payload):
                 raise self._corrupt(
-                    f"log entry mismatch: the record is labelled {decode_place(payload)}, but its contents "
-                    f"give {piece.place}"
+                    f"log entry mismatch: the record is labelled {decode_position(payload)}, but its contents "
+                    f"give {chunk.position}"
                 )
-            self.apply(StorePiece(piece, b""), location)
+            self.apply(StoreChunk(chunk, b""), location)
 
     def lose(self) -> None:
         """Found damaged: what is left of it says nothing any more, unless that it is deleted."""
@@ -127,12 +127,12 @@ class Recovered:
 
     def _attaches(self, payload: memoryview, location: Location) -> bool:
         """Whether a piece follows the base, so the log ended there, whatever had been before."""
-        place = decode_place(payload)
-        if place == self.held.base:
+        position = decode_position(payload)
+        if position == self.held.base:
             self._detached, self._awaited, self.held.begins_in = False, Awaited.NOTHING, location.segment
             return False
         try:
-            self._detached = describe(self.held.base, payload[PLACE_BYTES:]).place != place
+            self._detached = describe(self.held.base, payload[POSITION_BYTES:]).position != position
         except Corrupt:
             return False
         return not self._detached
@@ -144,44 +144,46 @@ class Recovered:
             )
         index = self.index
         match change:
-            case StorePiece(piece, _):
-                index.append(piece)
+            case StoreChunk(chunk, _):
+                index.append(chunk)
                 index.locations.append(location)
-            case StoreConfirmed(confirmed):
-                if not self._detached and confirmed.sequence > self.held.confirmed.sequence:
-                    self._find(confirmed)
-                    self.held.confirmed = confirmed
-            case StoreCut(place):
-                self._cut(place)
+            case StoreCommitted(committed):
+                if not self._detached and committed.sequence > self.held.committed.sequence:
+                    self._find(committed)
+                    self.held.committed = committed
+            case StoreTruncate(position):
+                self._cut(position)
             case StorePromise(epoch):
                 self.promised = max(self.promised, epoch)
-            case StoreFounded(members):
+            case StoreBootstrap(members):
                 if index.members is None:
                     index.found(members)
             case StoreBase(base):
-                if base.place == self.held.base and self._awaited is Awaited.BASE:
+                if base.position == self.held.base and self._awaited is Awaited.BASE:
                     self._awaited = Awaited.NOTHING  # what followed it then may have been cut away since
                 self.held.begin_behind(base)
                 self.held.begins_in = location.segment
 
-    def _cut(self, place: Bookmark) -> None:
+    def _cut(self, position: Bookmark) -> None:
         held = self.held
-        if not self._settled and place != held.base and place.sequence <= held.base.sequence:
+        if not self._settled and position != held.base and position.sequence <= held.base.sequence:
             held.index.cut(0)  # the base was cut away, and stored again later
             self._detached, self._awaited = True, Awaited.BASE
         if self._detached:
-            self._detached = place != held.base
+            self._detached = position != held.base
             return
-        count = self._find(place)
-        if place.sequence < held.confirmed.sequence:
-            raise self._corrupt(f"log is truncated at {place}, before the committed entry {held.confirmed}")
+        count = self._find(position)
+        if position.sequence < held.committed.sequence:
+            raise self._corrupt(
+                f"log is truncated at {position}, before the committed entry {held.committed}"
+            )
         held.index.cut(count)
 
-    def _find(self, place: Bookmark) -> int:
-        """How many pieces lead up to `place`."""
-        count = self.index.find(place)
+    def _find(self, position: Bookmark) -> int:
+        """How many pieces lead up to `position`."""
+        count = self.index.find(position)
         if count is None:
-            raise self._corrupt(f"entry {place} is not in the log")
+            raise self._corrupt(f"entry {position} is not in the log")
         return count
 
     def _corrupt(self, reason: str) -> Corrupt:

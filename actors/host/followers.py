@@ -11,7 +11,7 @@ from typing import Final
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.links import Link
 from raylite.actors.service.service import Service, answers_nothing
 from raylite.policies import limits
@@ -49,8 +49,8 @@ class FollowerWatch:
         """Watch until cancelled."""
         try:
             while True:
-                relays = _relays(self._primaries)
-                names = {member.follower for relay in relays for member in relay.core.contacts}
+                replicators = _replicators(self._primaries)
+                names = {member.follower for replicator in replicators for member in replicator.core.contacts}
                 for name in sorted(self._watched.keys() - names):
                     self._watched.pop(name).close()
                 for name in sorted(names - self._watched.keys()):
@@ -95,16 +95,16 @@ class _Watched:
             if await self._ping():
                 if self.is_silent:
                     self._check_soon()
-                    for relay in _relays(self._primaries):
-                        relay.core.follower_responds(self._name)
+                    for replicator in _replicators(self._primaries):
+                        replicator.core.follower_responds(self._name)
                         if self._is_gone:  # a failed replacement is no problem any more
-                            relay.review_members()
+                            replicator.review_members()
                 self._heard_at, self._missed = boottime(), 0
             else:
                 self._missed += 1
                 if self._missed == SILENT_PINGS:
-                    for relay in _relays(self._primaries):
-                        relay.core.follower_silent(self._name, self._heard_at)
+                    for replicator in _replicators(self._primaries):
+                        replicator.core.follower_silent(self._name, self._heard_at)
 
     async def _ping(self) -> bool:
         connection = self._link.connection
@@ -137,35 +137,35 @@ class _Watched:
             return
         request = m.Check(
             "",
-            tuple((relay.core.database, incarnation) for relay, incarnation in holdings),
-            tuple(relay.core.confirmed for relay, _ in holdings),
+            tuple((replicator.core.database, incarnation) for replicator, incarnation in holdings),
+            tuple(replicator.core.committed for replicator, _ in holdings),
         )
         reply = await connection.call(request)
         lacking = set(reply.databases if isinstance(reply, m.Lacking) else ())
-        for relay, _ in holdings:
-            if relay.is_idle:
-                relay.core.follower_responds(self._name)
-        for relay, _ in holdings:
-            if not self.is_silent and (relay.core.database in lacking or relay.owes(self._name)):
-                relay.resume()
+        for replicator, _ in holdings:
+            if replicator.is_idle:
+                replicator.core.follower_responds(self._name)
+        for replicator, _ in holdings:
+            if not self.is_silent and (replicator.core.database in lacking or replicator.owes(self._name)):
+                replicator.resume()
                 await asyncio.sleep(RESUME_SECONDS)
 
     async def _replace(self) -> None:
-        for relay, _ in self._holdings():
+        for replicator, _ in self._holdings():
             if self.is_silent:
-                relay.core.follower_silent(self._name, self._heard_at)
-                relay.review_members()
+                replicator.core.follower_silent(self._name, self._heard_at)
+                replicator.review_members()
                 await asyncio.sleep(RESUME_SECONDS)
 
-    def _holdings(self) -> list[tuple[Relay, str]]:
+    def _holdings(self) -> list[tuple[Replicator, str]]:
         """Return the primaries that use this follower, each with the follower's incarnation in that database."""
         return [
-            (relay, member.incarnation)
-            for relay in _relays(self._primaries)
-            for member in relay.core.contacts
-            if member.follower == self._name and relay.core.leader is not None
+            (replicator, member.incarnation)
+            for replicator in _replicators(self._primaries)
+            for member in replicator.core.contacts
+            if member.follower == self._name and replicator.core.leader is not None
         ]
 
 
-def _relays(primaries: Primaries) -> Iterator[Relay]:
-    return (one.relay for one in primaries() if one.relay is not None)
+def _replicators(primaries: Primaries) -> Iterator[Replicator]:
+    return (one.replicator for one in primaries() if one.replicator is not None)

@@ -107,7 +107,7 @@ class LocalSystem:
         members = self._directory.registry_members() or await self._join(record, names)
         base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
-            await self._tell(one.follower, m.Found(record.registry_id, one.incarnation, members, base))
+            await self._tell(one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base))
             for one in members.current
         ]
         data_format.check_followers(answers)

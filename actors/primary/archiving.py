@@ -25,7 +25,7 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archive_maintenance import Maintenance
 from raylite.actors.primary.archive_reader import ArchiveReader, scratch
-from raylite.actors.primary.committed_log import ConfirmedLog
+from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
@@ -39,7 +39,7 @@ from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
-__all__ = ["Archiving", "ConfirmedLog", "as_problem"]
+__all__ = ["Archiving", "CommittedLog", "as_problem"]
 
 _TRIM_BACKOFF: Final = 4
 """Growth of the interval between repeats of a trim. The repeats end after 21 minutes, and restart with each sweep."""
@@ -62,7 +62,7 @@ class Archiving:
         self,
         settings: Settings,
         database_id: str,
-        source: ConfirmedLog,
+        source: CommittedLog,
         directory: Path,
         past: Path,
         clock_us: Callable[[], int] = wall_us,
@@ -86,7 +86,7 @@ class Archiving:
 
     # Uploads
 
-    def confirmed(self) -> None:
+    def committed(self) -> None:
         """Note that more entries are committed. This is called on the write path, so it must be cheap."""
         if self._count_timer is None and not self._access.is_fenced:
             self._count_timer = asyncio.get_running_loop().call_later(limits.COLD_COUNT_SECONDS, self._count)
@@ -101,11 +101,11 @@ class Archiving:
         state = self._uploader.state()
         return state if state.problem else msgspec.structs.replace(state, problem=self._maintenance.problem)
 
-    async def flush(self, place: Bookmark) -> None:
-        """Return once everything up to the committed entry `place` is uploaded, or raise `Unreachable`."""
+    async def flush(self, position: Bookmark) -> None:
+        """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
         self._access.check()
         self._count()
-        await self._uploader.flush(place, limits.COLD_FLUSH_SECONDS)
+        await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
 
     async def run(self, take: Callable[[], Awaitable[Taken]]) -> None:
         """Upload and maintain the archive until cancelled. `take` returns a snapshot of the live database."""
@@ -129,9 +129,9 @@ class Archiving:
         if self._count_timer is not None:
             self._count_timer.cancel()
             self._count_timer = None
-        committed = self._source.confirmed_bytes()
+        committed = self._source.committed_bytes()
         if committed > self._counted_bytes:
-            self._uploader.confirmed(committed - self._counted_bytes)
+            self._uploader.committed(committed - self._counted_bytes)
             self._counted_bytes = committed
 
     # Trimming
@@ -196,9 +196,9 @@ class Archiving:
                 failures += 1
             self._uploader.gap.clear()
 
-    def _write_snapshot(self, path: Path, place: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
+    def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
         pages = path.stat().st_size // PAGE_SIZE
-        state = State(self._access.database_id, place, self._clock_us(), pages, epochs=epochs)
+        state = State(self._access.database_id, position, self._clock_us(), pages, epochs=epochs)
         with FilePages(path, state) as source:
             store = self._access.archive(marker_age_seconds=0.0).store
             write_snapshot(store, source, None, Run(self._repairs.nonce(), self._repairs.now))

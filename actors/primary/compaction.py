@@ -13,7 +13,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
 
-class Trims:
+class Compaction:
     """The trims of one primary. A follower trims only up to the commit position that it knows."""
 
     def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
@@ -53,11 +53,11 @@ class Trims:
         assert self._core.history is not None, "a leader has a history"
         is_complete = _knows(peer, held)
         (self._due.discard if is_complete else self._due.add)(peer.id)
-        trim = m.Trim(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
+        trim = m.Compact(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
         self._link(peer.member).post(trim, partial(self._replied, peer.id, held if is_complete else None))
 
     def _replied(self, peer_id: str, held: Bookmark | None, reply: object) -> None:
-        if isinstance(reply, m.Trimmed) and held == self._held:
+        if isinstance(reply, m.Compacted) and held == self._held:
             self._done.add(peer_id)
 
 
@@ -65,4 +65,4 @@ def _knows(peer: Peer, held: Bookmark) -> bool:
     """Return whether the follower was sent this entry and its commit."""
     if peer.state is not State.STREAMING or peer.told is None:
         return False
-    return min(peer.told.sequence, peer.next_place.sequence) >= held.sequence
+    return min(peer.told.sequence, peer.next_position.sequence) >= held.sequence

@@ -9,7 +9,7 @@ from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PastMethods
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import Resolution
 from raylite.actors.service.service import Service
 from raylite.policies.errors import NotPrimary
@@ -21,7 +21,7 @@ class ControlMethods(PastMethods, Service):
     """The base class of `Primary`, which sets these attributes. Each optional one is None until its part starts."""
 
     config: PrimaryConfig
-    relay: Relay | None
+    replicator: Replicator | None
     archiving: Archiving | None
     _opening: Opening
     _duties: Duties | None
@@ -36,7 +36,12 @@ class ControlMethods(PastMethods, Service):
     async def current_members(self) -> tuple[str, ...]:
         """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
         leader = self._leader()
-        if self.relay is None or leader is None or not await self.relay.has_lease() or leader.changes_members:
+        if (
+            self.replicator is None
+            or leader is None
+            or not await self.replicator.has_lease()
+            or leader.changes_members
+        ):
             return ()
         return tuple(one.follower for one in leader.members.current)
 
@@ -51,13 +56,13 @@ class ControlMethods(PastMethods, Service):
         leader = self._leader()
         if leader is None or self.archiving is None:
             raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
-        await self.archiving.flush(leader.confirmed)
+        await self.archiving.flush(leader.committed)
 
     async def resolve_followers(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of confirmed entries that this primary's log lacks. See `Resolution`."""
-        if self.relay is None:
+        if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
-        resolution = Resolution(self, self.relay)
+        resolution = Resolution(self, self.replicator)
         done = resolution.unblock()
         if done:
             await self._opening.wait()
@@ -67,9 +72,9 @@ class ControlMethods(PastMethods, Service):
         """Report an archive that ends in another history, or take it over. See `Resolution`."""
         if not self.settings.cold:
             return []
-        if self.relay is None or self.archiving is None:
+        if self.replicator is None or self.archiving is None:
             raise NotPrimary(self.config.database, self._epoch())
-        resolution = Resolution(self, self.relay)
+        resolution = Resolution(self, self.replicator)
         if not take:
             return await resolution.check_cold_storage(self.archiving)
         return await resolution.take_cold_storage(self.archiving, self.past.take)
@@ -80,7 +85,7 @@ class ControlMethods(PastMethods, Service):
             await self._duties.verified(found)
 
     def _epoch(self) -> int:
-        return self.relay.core.epoch if self.relay else 0
+        return self.replicator.core.epoch if self.replicator else 0
 
     def _leader(self) -> Leader | None:
-        return self.relay.core.leader if self.relay else None
+        return self.replicator.core.leader if self.replicator else None

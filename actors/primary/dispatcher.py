@@ -16,7 +16,7 @@ from raylite.actors.features.calls.run import CallSite
 from raylite.actors.features.vectors.indexing import VectorIndexing
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import Counters, ReadPool
@@ -58,7 +58,7 @@ class Dispatcher:
     def __init__(
         self,
         service: Service,
-        relay: Relay,
+        replicator: Replicator,
         file: PrimaryFile,
         workers: Workers,
         hand_over: HandOver,
@@ -67,11 +67,11 @@ class Dispatcher:
         cursors: Cursors,
         damaged: Callable[[Exception], None],
     ) -> None:
-        core, config = relay.core, service.settings.config
+        core, config = replicator.core, service.settings.config
         assert core.queries is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
         self._name, self._gate, self._leader = core.name, core.queries, core.leader
-        self._service, self._served, self._relay, self._file = service, service.served, relay, file
+        self._service, self._served, self._replicator, self._file = service, service.served, replicator, file
         self._hand_over, self._idleness, self._archiving = hand_over, idleness, archiving
         self._on_damage, self._max_seconds = damaged, config.max_query_seconds
         self._loop, self._cursors = asyncio.get_running_loop(), cursors
@@ -162,7 +162,7 @@ class Dispatcher:
         """The queries without a response and the idle transactions, each with its start time."""
         return [(one.query, one.arrived) for one in self._queries] + self.transactions.idle
 
-    def confirmed(self) -> None:
+    def committed(self) -> None:
         """More entries have a quorum, so a checkpoint or the next group commit can start."""
         self.checkpointer.start_if_due()
         self.writer.schedule_soon()
@@ -201,7 +201,7 @@ class Dispatcher:
         ]
         writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteRequest)]
         for request in writes:
-            self.writer.withdraw(request, NotPrimary(self._name, self._relay.core.epoch))
+            self.writer.withdraw(request, NotPrimary(self._name, self._replicator.core.epoch))
         if force:
             return self._admitted == len(self._queries) and all(one.is_final for one in writes)
         return not (self._admitted or self.transactions.idle)
@@ -232,7 +232,7 @@ class Dispatcher:
         now = boottime()
         try:
             if (self._drains or now < self.drained_until) and not (goes_on or checks_key):
-                raise NotPrimary(self._name, self._relay.core.epoch)
+                raise NotPrimary(self._name, self._replicator.core.epoch)
             if self._admission is not None and not goes_on:
                 self._admission.check(self._name, self._admitted)
             self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, now, goes_on=goes_on)
@@ -291,7 +291,7 @@ class Dispatcher:
         request.apply(Transition.FINISH)
         now = boottime()
         release = partial(self._release, request, ran, now)
-        self._relay.finished(Waiting(release, ran.mark, ran.committed, request.deadline, now))
+        self._replicator.finished(Waiting(release, ran.mark, ran.committed, request.deadline, now))
 
     def _release(
         self, request: Request, ran: Ran, ran_at: float, bookmark: Bookmark, error: Error | None
@@ -317,7 +317,7 @@ class Dispatcher:
 
     def awaits_quorum(self) -> bool:
         """See `writer.Owner`."""
-        return self._leader.confirmation.unconfirmed > 0
+        return self._leader.commit_index.uncommitted > 0
 
     def refusal(self) -> Error | None:
         """See `writer.Owner`."""

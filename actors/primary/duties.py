@@ -8,8 +8,8 @@ from pathlib import Path
 
 from raylite.actors.platform.machine import wall
 from raylite.actors.primary.members import Rejoining, Replacing
-from raylite.actors.primary.replicator import Relay
-from raylite.actors.primary.restore_check import Drill
+from raylite.actors.primary.replicator import Replicator
+from raylite.actors.primary.restore_check import RestoreCheck
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
@@ -20,33 +20,37 @@ from raylite.policies.status import Verified
 class Duties:
     """The duties of one reign, from its opening on."""
 
-    def __init__(self, service: Service, registrar: Registrar, relay: Relay, members: Members) -> None:
+    def __init__(
+        self, service: Service, registrar: Registrar, replicator: Replicator, members: Members
+    ) -> None:
         """`members` are those that the registry started the primary with."""
         self._service = service
-        self._drill: Drill | None = None
-        self.replacing = Replacing(relay, registrar, service.ask_once, members if service.hosting else None)
-        service.hold(Rejoining(relay).run())
+        self._restore_check: RestoreCheck | None = None
+        self.replacing = Replacing(
+            replicator, registrar, service.ask_once, members if service.hosting else None
+        )
+        service.hold(Rejoining(replicator).run())
         service.hold(self.replacing.run())
         if service.hosting is None:
-            service.hold(service.around.keep_spare(service.place("spare")))
+            service.hold(service.around.keep_spare(service.path("spare")))
 
-    def begin_drills(self, verify: Callable[[], Awaitable[Verified]], directory: Path) -> None:
+    def start_restore_checks(self, verify: Callable[[], Awaitable[Verified]], directory: Path) -> None:
         """There is cold storage, which `verify` compares the database with. directory: the primary's."""
-        self._drill = Drill(verify, directory / "drill", wall)
-        self._service.hold(self._drill.run())
+        self._restore_check = RestoreCheck(verify, directory / "drill", wall)
+        self._service.hold(self._restore_check.run())
 
     async def verified(self, found: Verified) -> None:
-        """Somebody has compared the database with cold storage; see `Drill`."""
-        if self._drill is not None:
+        """Somebody has compared the database with cold storage; see `RestoreCheck`."""
+        if self._restore_check is not None:
             with contextlib.suppress(Error):  # it cannot be noted: then it is done again soon
-                await self._drill.passed(found)
+                await self._restore_check.passed(found)
 
     @property
     def verified_seconds(self) -> float | None:
         """See `ActorStatus`."""
-        return self._drill.age_seconds if self._drill else None
+        return self._restore_check.age_seconds if self._restore_check else None
 
     @property
     def problems(self) -> list[str]:
         """In words, "" for none."""
-        return [self.replacing.problem, self._drill.problem if self._drill else ""]
+        return [self.replacing.problem, self._restore_check.problem if self._restore_check else ""]

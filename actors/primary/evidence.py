@@ -25,7 +25,7 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
     takeover.expects_evidence = True
     while takeover.adopted is None:
         if takeover.awaited and takeover.expects_evidence:
-            takeover.require(await newest_confirmed(service, takeover.database))
+            takeover.require(await newest_committed(service, takeover.database))
         await asyncio.sleep(limits.RETRY_SECONDS)
     if takeover.awaited:
         absent = ", ".join(one.follower for one in takeover.awaited)
@@ -36,9 +36,9 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
         log.note(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
 
 
-async def newest_confirmed(service: Service, database_id: str) -> Bookmark | None:
+async def newest_committed(service: Service, database_id: str) -> Bookmark | None:
     """Return the newest entry in this node's copies or in cold storage. Skip a source that fails or is slow."""
-    copies = service.place(copy_directory(database_id, "primary")).parent
+    copies = service.path(copy_directory(database_id, "primary")).parent
     found: list[Bookmark] = []
     with suppress(Error, TimeoutError):
         async with asyncio.timeout(limits.EVIDENCE_SECONDS):

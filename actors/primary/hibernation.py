@@ -33,24 +33,24 @@ async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: s
 
 async def is_settled(leader: Leader, archiving: Archiving | None) -> bool:
     """Whether all that a primary has confirmed is in cold storage, if there is any, and it has nothing else."""
-    if leader.heals or leader.conflicts or leader.confirmation.unconfirmed:
+    if leader.heals or leader.conflicts or leader.commit_index.uncommitted:
         return False
-    place = leader.confirmed
+    position = leader.committed
     if archiving is not None:
         try:
             async with asyncio.timeout(limits.SETTLE_SECONDS):
-                await archiving.flush(place)
+                await archiving.flush(position)
         except (TimeoutError, Unreachable):
             return False
-    return not leader.confirmation.unconfirmed and leader.confirmed == place
+    return not leader.commit_index.uncommitted and leader.committed == position
 
 
-async def checkpoint(writer: Writer, file: PrimaryFile, confirmed: Bookmark) -> None:
+async def checkpoint(writer: Writer, file: PrimaryFile, committed: Bookmark) -> None:
     """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
             async with asyncio.timeout(limits.SETTLE_SECONDS):
-                await writer.maintain(partial(file.checkpoint, confirmed))
+                await writer.maintain(partial(file.checkpoint, committed))
 
 
 class RestartTimer:

@@ -26,7 +26,7 @@ class LogReading:
         self._core, self._link = reign, link
         self._silent: set[Member] = set()
 
-    async def read(self, after: Bookmark, *, confirmed: bool = False) -> m.Pieces | m.Missing:
+    async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.Missing:
         """What some follower holds behind `after`, nothing only if none has more; or that none that answers holds it.
 
         One that hangs is given a share of the time, and is asked last from then on. confirmed: only pieces that are; a
@@ -35,30 +35,30 @@ class LogReading:
         """
         try:
             async with asyncio.timeout(limits.CALL_SECONDS):
-                return await self._read(after, confirmed)
+                return await self._read(after, committed)
         except TimeoutError:
             raise Unreachable(
                 "cannot read the database's log",
                 f"no follower responded to a request for log entries within {limits.CALL_SECONDS:g} s",
             ) from None
 
-    async def _read(self, after: Bookmark, confirmed: bool) -> m.Pieces | m.Missing:
+    async def _read(self, after: Bookmark, committed: bool) -> m.Chunks | m.Missing:
         while True:
-            found: m.Pieces | m.Missing | None = None
+            found: m.Chunks | m.Missing | None = None
             leader = self._core.leader
             agreeing, agreed = (leader.agreeing, leader.window.start) if leader else ([], after)
             for member in sorted(agreeing, key=lambda one: one in self._silent):
                 if isinstance(found, m.Missing) and member in self._silent:
                     break
                 reply = await self._read_from(member, after)
-                if isinstance(reply, m.Pieces):
-                    if confirmed and reply.pieces:
-                        reply = await self._confirmed(after, reply, agreed)
-                        if not reply.pieces and leader is not None and leader.window.start != agreed:
+                if isinstance(reply, m.Chunks):
+                    if committed and reply.chunks:
+                        reply = await self._committed(after, reply, agreed)
+                        if not reply.chunks and leader is not None and leader.window.start != agreed:
                             found = None  # of these pieces nobody can tell any more: they are read again
                             break
                     found = reply
-                    if reply.pieces:
+                    if reply.chunks:
                         return reply
                 elif isinstance(reply, m.Missing):
                     found = found or reply
@@ -66,13 +66,13 @@ class LogReading:
                 return found
             await asyncio.sleep(limits.RETRY_SECONDS)
 
-    async def _confirmed(self, after: Bookmark, reply: m.Pieces, agreed: Bookmark) -> m.Pieces:
-        """Of these pieces those that are. agreed: see `Leader.has_confirmed`."""
-        pieces = await asyncio.to_thread(describe_all, after, reply.pieces)
+    async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
+        """Of these pieces those that are. agreed: see `Leader.has_committed`."""
+        chunks = await asyncio.to_thread(describe_all, after, reply.chunks)
         leader = self._core.leader
         assert leader is not None, "a leader has read this"
-        count = sum(1 for _ in takewhile(lambda piece: leader.has_confirmed(piece.place, agreed), pieces))
-        return msgspec.structs.replace(reply, pieces=reply.pieces[:count])
+        count = sum(1 for _ in takewhile(lambda chunk: leader.has_committed(chunk.position, agreed), chunks))
+        return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
     async def _read_from(self, member: Member, after: Bookmark) -> Payload | None:
         connection = self._link(member).connection

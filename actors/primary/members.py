@@ -18,7 +18,7 @@ from raylite.actors.core.primary import Phase
 from raylite.actors.core.progress import peer_of
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
@@ -35,9 +35,9 @@ _SPARE_ADVICE: Final = (
 class _Reviews:
     """Paces a task that looks after the members. An on-demand primary looks only after `due` was set."""
 
-    def __init__(self, relay: Relay) -> None:
-        self._on_demand, self.due = relay.core.on_demand, asyncio.Event()
-        relay.member_reviews.append(self.due)
+    def __init__(self, replicator: Replicator) -> None:
+        self._on_demand, self.due = replicator.core.on_demand, asyncio.Event()
+        replicator.member_reviews.append(self.due)
 
     async def next(self) -> None:
         if self._on_demand:
@@ -54,22 +54,22 @@ class Replacing:
     """
 
     def __init__(
-        self, relay: Relay, registrar: Registrar, ask: AskOnce, noted: Members | None = None
+        self, replicator: Replicator, registrar: Registrar, ask: AskOnce, noted: Members | None = None
     ) -> None:
-        self._relay, self._registrar, self._ask = relay, registrar, ask
+        self._replicator, self._registrar, self._ask = replicator, registrar, ask
         self._wanted: dict[str, str] = {}
         self._passed_over: set[str] = set()
         self._noted = noted
-        self._reviews = _Reviews(relay)
+        self._reviews = _Reviews(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Looks again and again."""
         while True:
-            if self._wanted or self._noted != self._relay.core.members:
+            if self._wanted or self._noted != self._replicator.core.members:
                 self._reviews.due.set()
             await self._reviews.next()
-            leader = self._relay.core.leader
+            leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
                 await self._look(leader)
 
@@ -113,9 +113,9 @@ class Replacing:
         return Unreachable(what, self.problem)
 
     def _names(self) -> set[str]:
-        leader = self._relay.core.leader
-        if leader is None or self._relay.core.phase is Phase.OVER:
-            raise NotPrimary(self._relay.core.name, self._relay.core.epoch)
+        leader = self._replicator.core.leader
+        if leader is None or self._replicator.core.phase is Phase.OVER:
+            raise NotPrimary(self._replicator.core.name, self._replicator.core.epoch)
         return {one.follower for one in leader.members.everyone}
 
     async def _look(self, leader: Leader) -> None:
@@ -128,7 +128,7 @@ class Replacing:
             if gone is None and leader.awaited is not None:
                 former, newcomer = leader.awaited
                 if leader.gets_on(former, now) and not leader.gets_on(newcomer, now):
-                    self._relay.keep_members()
+                    self._replicator.keep_members()
             self.problem = await self._replace(leader, gone) if gone else ""
         except Error as error:
             self.problem = error.summary
@@ -166,7 +166,7 @@ class Replacing:
             self._passed_over.add(name)
             raise
         if isinstance(reply, m.Joined):
-            self._relay.replace_member(gone, Member(name, reply.incarnation))
+            self._replicator.replace_member(gone, Member(name, reply.incarnation))
         return ""
 
     async def _choose(self, leader: Leader, gone: Member) -> str:
@@ -228,16 +228,16 @@ class Rejoining:
     another one. This runs until it is cancelled.
     """
 
-    def __init__(self, relay: Relay) -> None:
-        self._relay = relay
+    def __init__(self, replicator: Replicator) -> None:
+        self._replicator = replicator
         self._since: dict[Member, float] = {}
-        self._reviews = _Reviews(relay)
+        self._reviews = _Reviews(replicator)
 
     async def run(self) -> None:
         """Looks again and again."""
         while True:
             await self._reviews.next()
-            leader = self._relay.core.leader
+            leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
                 lost = self._lost(leader)
                 is_under_way = leader.awaited and leader.gets_on(leader.awaited[1], boottime())
@@ -254,11 +254,11 @@ class Rejoining:
 
     async def _replace(self, leader: Leader, lost: Member) -> None:
         try:
-            reply = await self._relay.ask(lost, m.Join(leader.database))
+            reply = await self._replicator.ask(lost, m.Join(leader.database))
         except Error:
             return
         if isinstance(reply, m.Joined):
-            self._relay.replace_member(lost, Member(lost.follower, reply.incarnation))
+            self._replicator.replace_member(lost, Member(lost.follower, reply.incarnation))
 
 
 def _no_spare(follower: str) -> str:

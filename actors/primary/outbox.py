@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from raylite.actors.core.chunk import describe
-from raylite.actors.core.entry_writer import Made, Span
+from raylite.actors.core.entry_writer import NewChunk, Span
 from raylite.actors.core.sending import Ship
 from raylite.actors.core.window import Window
 from raylite.actors.platform import threads
@@ -15,7 +15,7 @@ from raylite.actors.platform.executor import DaemonExecutor
 from raylite.actors.service.service import Hold
 from raylite.policies.errors import Corrupt
 
-_readers = DaemonExecutor(2, "pieces")
+_readers = DaemonExecutor(2, "chunks")
 """Heartbeats wait behind what these read: no copy or export may be in their way."""
 Send = Callable[[Ship, list[bytes]], None]
 Missing = Callable[[str, int], None]
@@ -23,7 +23,7 @@ Missing = Callable[[str, int], None]
 
 class Outbox:
     """The messages that wait for one peer, almost always none: they leave in order, and what is not in memory is read
-    outside the loop. window: the leader's, whose pieces are all `Made` here.
+    outside the loop. window: the leader's, whose pieces are all `NewChunk` here.
     """
 
     def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
@@ -35,9 +35,11 @@ class Outbox:
         """Sends it now if its bytes are at hand and nothing waits before it, else as soon as they are read."""
         if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
             made = self._window.run(ship.first, ship.end)
-            pieces = [one.source for one in made if isinstance(one, Made) and isinstance(one.source, bytes)]
-            if len(pieces) == len(made):
-                self._send(ship, pieces)
+            chunks = [
+                one.source for one in made if isinstance(one, NewChunk) and isinstance(one.source, bytes)
+            ]
+            if len(chunks) == len(made):
+                self._send(ship, chunks)
                 return
         self._waiting.append(ship)
         if not self._draining:
@@ -51,33 +53,33 @@ class Outbox:
     async def _drain(self) -> None:
         while self._waiting:
             ship = self._waiting[0]
-            pieces = await self._load(ship)
+            chunks = await self._load(ship)
             if not self._waiting or self._waiting[0] is not ship:
                 continue
-            if pieces is None:
+            if chunks is None:
                 self.clear()
                 self._missing(ship.peer, ship.first)
             else:
                 self._waiting.popleft()
-                self._send(ship, pieces)
+                self._send(ship, chunks)
         self._draining = False
 
     async def _load(self, ship: Ship) -> list[bytes] | None:
         """Load the message's pieces. Return None if one has left the window or its WAL has restarted."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         for ordinal in range(ship.first, ship.end):
             if ordinal < self._window.first:
                 return None
-            made, before = self._window.piece(ordinal), self._window.place(ordinal)
-            assert isinstance(made, Made), "a leader proposes what was made here"
+            made, before = self._window.chunk(ordinal), self._window.position(ordinal)
+            assert isinstance(made, NewChunk), "a leader proposes what was made here"
             source = made.source
             if isinstance(source, Span):
                 try:
                     loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
                     source = await threads.join(loading)  # it borrows the WAL's descriptor
-                    if describe(before, source).place != made.place:
+                    if describe(before, source).position != made.position:
                         return None
                 except Corrupt:
                     return None
-            pieces.append(source)
-        return pieces
+            chunks.append(source)
+        return chunks

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
@@ -17,7 +17,7 @@ from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.platform.shutdown import Shutdown
-from raylite.actors.primary.archiving import Archiving, ConfirmedLog, as_problem
+from raylite.actors.primary.archiving import Archiving, CommittedLog, as_problem
 from raylite.actors.primary.control import ControlMethods
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.duties import Duties
@@ -26,7 +26,7 @@ from raylite.actors.primary.members import Finding
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PrimaryPast
 from raylite.actors.primary.replay import advance_by, bring_up
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.scheduler.cursors import Cursors
@@ -69,7 +69,7 @@ class Primary(ControlMethods):
         self._hand_over = HandOver(self._commit)
         self._workers = Workers(config.database, around.crash, hosting.sqlite if hosting else None)
         self._directory: Directory | None = None
-        self.relay: Relay | None = None
+        self.replicator: Replicator | None = None
         self._writer: EntryWriter | None = None
         self._file: PrimaryFile | None = None
         self.archiving: Archiving | None = None
@@ -91,7 +91,7 @@ class Primary(ControlMethods):
             self._opening,
             cold=bool(settings.cold),
             archive=lambda: self.archiving,
-            place=lambda database_id: self.place(copy_directory(database_id, "primary")),
+            place=lambda database_id: self.path(copy_directory(database_id, "primary")),
             hold=self.hold,
         )
         self.hold(self._start())
@@ -118,9 +118,9 @@ class Primary(ControlMethods):
                     return response.result() if response.done() else response
                 return self._query(payload, connection)
             case m.Follow(database=self.config.database_id) if (
-                connection is not None and self.relay is not None
+                connection is not None and self.replicator is not None
             ):
-                self.relay.follow(connection, payload)
+                self.replicator.follow(connection, payload)
                 return None
             case m.Read(database=self.config.database_id):
                 return self._locate(payload.after)
@@ -145,7 +145,7 @@ class Primary(ControlMethods):
 
     def _progress(self) -> tuple[Bookmark, History]:
         """See `watchers.Progress`."""
-        position, history = self.position, self.relay.core.history if self.relay else None
+        position, history = self.position, self.replicator.core.history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
             raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
         return position, history
@@ -154,13 +154,13 @@ class Primary(ControlMethods):
         self, dispatcher: Dispatcher, query: Query, caller: Connection | None
     ) -> Later[Answer | Failure]:
         """Submit a guest's query. The lease for a read is renewed while the read runs."""
-        assert self.relay is not None, "the dispatcher is created after the relay"
+        assert self.replicator is not None, "the dispatcher is created after the relay"
         if query.only_reads or query.expect_read:
-            self.relay.renew()
+            self.replicator.renew()
         try:
             return dispatcher.submit(query, caller=caller)
         except (NoQuorum, NotPrimary):
-            self.relay.rejected()
+            self.replicator.rejected()
             raise
 
     async def up(self) -> None:
@@ -194,7 +194,7 @@ class Primary(ControlMethods):
         found = primary_status(
             self.name,
             self.region,
-            self.relay.core if self.relay else None,
+            self.replicator.core if self.replicator else None,
             self._file.wal_bytes if self._file else 0,
             self.archiving.state() if self.archiving else None,
             self._duties.verified_seconds if self._duties else None,
@@ -216,8 +216,8 @@ class Primary(ControlMethods):
         with self.idleness.ended(query):
             await self._opening.wait(min(query.seconds, limits.OPENING_SECONDS))
             if query.at:
-                if self.relay is not None:
-                    self.relay.renew()
+                if self.replicator is not None:
+                    self.replicator.renew()
                 execution, goal = await self.past.read(
                     query, self._cursors.prepare(query) if self._cursors else None
                 )
@@ -226,11 +226,15 @@ class Primary(ControlMethods):
             return self.served.fail(self._opening.problem)
         return await self._opening.ask(query, boottime() - began, caller)
 
-    async def _locate(self, place: Bookmark) -> m.Pieces | m.Missing | None:
+    async def _locate(self, position: Bookmark) -> m.Chunks | m.Missing | None:
         """Answer a starting replica: None if the log has this entry, else what the followers hold instead."""
-        if self.relay is None or not await self.relay.has_lease():
+        if self.replicator is None or not await self.replicator.has_lease():
             raise NotPrimary(self.config.database, self._epoch())
-        return None if await ConfirmedLog(self.relay).has(place) else await self.relay.read(place)
+        return (
+            None
+            if await CommittedLog(self.replicator).has(position)
+            else await self.replicator.read(position)
+        )
 
     def registrar(self) -> Registrar:
         """The registry, which may be this very actor."""
@@ -241,7 +245,7 @@ class Primary(ControlMethods):
     async def _start(self) -> None:
         config = self.config
         self._directory = await Directory.acquire(
-            self.place(config.directory), max(config.lock_seconds, self.settings.config.lease_seconds)
+            self.path(config.directory), max(config.lock_seconds, self.settings.config.lease_seconds)
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
@@ -254,7 +258,7 @@ class Primary(ControlMethods):
         self.idleness.holds += self._transfers.any_open, self._cursors.any_open
         lease_seconds, hosted = self.settings.config.lease_seconds, self.hosting is not None
         core = create_core(config, self._directory, lease_seconds, hosted=hosted)
-        self.relay = Relay(self, self, core)
+        self.replicator = Replicator(self, self, core)
         self.hold(Finding(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: Adopted) -> None:
@@ -264,22 +268,22 @@ class Primary(ControlMethods):
 
     def _time_us(self) -> int:
         """The time by which this reign dates its entries: that of most of its followers."""
-        leader = self.relay.core.leader if self.relay else None
+        leader = self.replicator.core.leader if self.replicator else None
         clock_us = leader.clock_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
-    def replay(self, place: Bookmark) -> None:
+    def replay(self, position: Bookmark) -> None:
         """The first entry is confirmed, and so is all before it: open the copy there."""
-        self.hold(self._open(place))
+        self.hold(self._open(position))
 
-    async def _open(self, place: Bookmark) -> None:
+    async def _open(self, position: Bookmark) -> None:
         assert self._directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
-        assert self.relay is not None, "the relay asks for the replay"
+        assert self.replicator is not None, "the relay asks for the replay"
         assert self._writer is not None, "the first entry is made first"
-        database_id, read = self.config.database_id, partial(self.relay.read, confirmed=True)
-        advance = advance_by(self.settings, database_id, place)
-        replay = partial(bring_up, read, advance, self._directory, database_id, place)
+        database_id, read = self.config.database_id, partial(self.replicator.read, committed=True)
+        advance = advance_by(self.settings, database_id, position)
+        replay = partial(bring_up, read, advance, self._directory, database_id, position)
         generation, self._file = await open_file(
             self.name, replay, partial(self._create_file, self._writer), self._workers, self._opening.failed
         )
@@ -290,16 +294,16 @@ class Primary(ControlMethods):
             self.archiving = Archiving(
                 self.settings,
                 self.config.database_id,
-                ConfirmedLog(self.relay),
+                CommittedLog(self.replicator),
                 self._directory.path,
-                self.place("past"),
+                self.path("past"),
                 self._time_us,
                 defer=self.hosting is not None,
             )
         damaged = partial(self._damaged, generation)
         self._dispatcher = Dispatcher(
             self,
-            self.relay,
+            self.replicator,
             self._file,
             self._workers,
             self._hand_over,
@@ -310,12 +314,12 @@ class Primary(ControlMethods):
         )
         self._accepts_queries = True
         self._opened_at = boottime()
-        self.relay.replayed()
+        self.replicator.replayed()
         self._opening.succeeded(self._dispatcher)
-        self._duties = Duties(self, self.registrar(), self.relay, self.config.members)
+        self._duties = Duties(self, self.registrar(), self.replicator, self.config.members)
         if self.archiving is not None:
             self.hold(self.archiving.run(self.past.take))
-            self._duties.begin_drills(self.past.verify, self._directory.path)
+            self._duties.start_restore_checks(self.past.verify, self._directory.path)
         await self.on_open()
 
     def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
@@ -360,14 +364,14 @@ class Primary(ControlMethods):
             return None
         if self.settings.cold and self.archiving is None:  # not open yet, so it cannot upload the last writes
             return None
-        if trims and self.relay is not None:
-            await self.relay.reconnect()
+        if trims and self.replicator is not None:
+            await self.replicator.reconnect()
         if self._dispatcher is not None and self._file is not None:
-            await checkpoint(self._dispatcher.writer, self._file, leader.confirmed)
+            await checkpoint(self._dispatcher.writer, self._file, leader.committed)
         if not await is_settled(leader, self.archiving) or self.idleness.seconds < idle_seconds:
             return None
-        if trims and self.relay is not None and self.archiving is not None:
-            self.relay.trim(leader.confirmed)
+        if trims and self.replicator is not None and self.archiving is not None:
+            self.replicator.trim(leader.committed)
         self.fence()
         self._restart.start()
         await self._shutdown.run(self._close)
@@ -381,7 +385,7 @@ class Primary(ControlMethods):
             self._dispatcher.stop()
         self._restart.start()
         if self.archiving is not None:
-            await self.archiving.flush(leader.confirmed)
+            await self.archiving.flush(leader.committed)
         return leader.members
 
     def propose(self, members: Members) -> None:
@@ -394,14 +398,14 @@ class Primary(ControlMethods):
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
             await writer.maintain(partial(file.members, members))
 
-    def confirmed(self) -> None:
+    def committed(self) -> None:
         """More is confirmed: what has gathered may run, and it is a moment to checkpoint."""
-        if self.relay is not None:
-            self._hand_over.regulate(self.relay.core.leader)
+        if self.replicator is not None:
+            self._hand_over.regulate(self.replicator.core.leader)
         if self._dispatcher is not None:
-            self._dispatcher.confirmed()
+            self._dispatcher.committed()
         if self.archiving is not None:
-            self.archiving.confirmed()
+            self.archiving.committed()
         if self.watchers is not None:
             self.watchers.committed()
 
@@ -413,12 +417,12 @@ class Primary(ControlMethods):
     @property
     def position(self) -> Bookmark | None:
         """The newest committed entry, or None until the takeover has succeeded."""
-        return self.relay.core.confirmed if self.relay else None
+        return self.replicator.core.committed if self.replicator else None
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory of the window, the history and the idempotency keys."""
-        leader, history = self._leader(), self.relay.core.history if self.relay else None
+        leader, history = self._leader(), self.replicator.core.history if self.replicator else None
         keys = self._generation.keys.memory_bytes if self._generation else 0
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
 
@@ -431,8 +435,8 @@ class Primary(ControlMethods):
         self._hand_over.close()
         self._opening.never()
         self._accepts_queries = False
-        if self.relay is not None:
-            self.relay.stop()
+        if self.replicator is not None:
+            self.replicator.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
         if self._cursors is not None:
@@ -450,8 +454,8 @@ class Primary(ControlMethods):
         await self._shutdown.run(self._close)
 
     async def _close(self) -> None:
-        if self.relay is not None:
-            await self.relay.release()
+        if self.replicator is not None:
+            await self.replicator.release()
         await super().stop()
         if self._transfers is not None:
             await self._transfers.stop()
@@ -466,9 +470,9 @@ class Primary(ControlMethods):
         if self._directory is not None:
             self._directory.release()
 
-    def _commit(self, made: Sequence[Made]) -> None:
-        if self.relay is None:
+    def _commit(self, made: Sequence[NewChunk]) -> None:
+        if self.replicator is None:
             return
         if made:
-            self.relay.committed(made)
-        self._hand_over.regulate(self.relay.core.leader)
+            self.replicator.replicate(made)
+        self._hand_over.regulate(self.replicator.core.leader)

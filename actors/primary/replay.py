@@ -18,7 +18,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
-Read = Callable[[Bookmark], Awaitable[m.Pieces | m.Missing]]
+Read = Callable[[Bookmark], Awaitable[m.Chunks | m.Missing]]
 
 
 class Advance:
@@ -58,35 +58,35 @@ def advance_by(settings: Settings, database_id: str, until: Bookmark) -> Advance
 
 
 async def bring_up(
-    read: Read, advance: Advance, directory: Directory, database_id: str, place: Bookmark
+    read: Read, advance: Advance, directory: Directory, database_id: str, position: Bookmark
 ) -> Generation:
-    """A generation whose file holds everything up to `place`, which is confirmed, and nothing more.
+    """A generation whose file holds everything up to `position`, which is confirmed, and nothing more.
 
     What the directory has is used if its record stands in the log by digest and nothing else is in doubt; else the
     file is made anew, from the log's beginning or cold storage. Raises what `read` and `advance` raise.
     """
     generation = await threads.run(Generation.begin, directory, database_id)
     try:
-        return await _reach(read, advance, generation, place)
+        return await _reach(read, advance, generation, position)
     except Corrupt as error:
         fresh = await threads.run(Generation.anew, directory, database_id, str(error))
-        return await _reach(read, advance, fresh, place)
+        return await _reach(read, advance, fresh, position)
 
 
-async def _reach(read: Read, advance: Advance, generation: Generation, place: Bookmark) -> Generation:
-    first: m.Pieces | None = None
-    if generation.certain.digest != place.digest:
+async def _reach(read: Read, advance: Advance, generation: Generation, position: Bookmark) -> Generation:
+    first: m.Chunks | None = None
+    if generation.certain.digest != position.digest:
         found = await read(generation.certain)
-        if isinstance(found, m.Pieces):
+        if isinstance(found, m.Chunks):
             first = found
         elif found.base.sequence > generation.certain.sequence:
             generation = await _from_cold(read, advance, generation, found.base)
-    generation = await _replay(read, generation, place, first)
+    generation = await _replay(read, generation, position, first)
     if generation.goal is not None:
         raise Corrupt(
             "the database file",
             f"entry {generation.goal}",
-            f"the file may contain changes that are newer than the last entry of the log, {place}",
+            f"the file may contain changes that are newer than the last entry of the log, {position}",
         )
     return generation
 
@@ -98,7 +98,7 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     behind = generation.certain
     with suppress(Unreachable):
         generation = await advance(generation, None)
-        if isinstance(await read(generation.certain), m.Pieces):
+        if isinstance(await read(generation.certain), m.Chunks):
             return generation
     generation = await advance(generation, base)
     if generation.certain == behind:
@@ -110,22 +110,24 @@ async def _from_cold(read: Read, advance: Advance, generation: Generation, base:
     return generation
 
 
-async def _replay(read: Read, generation: Generation, place: Bookmark, first: m.Pieces | None) -> Generation:
-    """Apply the followers' log up to `place`. `first` is its first batch, if that was already read."""
-    with Replay(generation, place) as replay:
-        while replay.reached.digest != place.digest:
+async def _replay(
+    read: Read, generation: Generation, position: Bookmark, first: m.Chunks | None
+) -> Generation:
+    """Apply the followers' log up to `position`. `first` is its first batch, if that was already read."""
+    with Replay(generation, position) as replay:
+        while replay.reached.digest != position.digest:
             found, first = first or await read(replay.reached), None
-            if isinstance(found, m.Missing) or not found.pieces:
+            if isinstance(found, m.Missing) or not found.chunks:
                 raise Corrupt(
                     "the database file",
                     f"entry {replay.reached}",
                     "the followers' logs do not continue from the file's last entry",
                 )
-            await threads.run(_write, replay, found.pieces, place)
+            await threads.run(_write, replay, found.chunks, position)
     return generation
 
 
-def _write(replay: Replay, pieces: list[bytes], place: Bookmark) -> None:
-    for piece in pieces:
-        if replay.write(piece).digest == place.digest:
+def _write(replay: Replay, chunks: list[bytes], position: Bookmark) -> None:
+    for chunk in chunks:
+        if replay.write(chunk).digest == position.digest:
             return

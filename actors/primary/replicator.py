@@ -12,14 +12,14 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import Fetch, Forward, Rebase
 from raylite.actors.core.chunk import describe_all
-from raylite.actors.core.entry_writer import Made
+from raylite.actors.core.entry_writer import NewChunk
 from raylite.actors.core.gate import Respond, Waiting
 from raylite.actors.core.leader import Propose
 from raylite.actors.core.progress import State, peer_of
 from raylite.actors.core.sending import Ship
 from raylite.actors.core.takeover import Adopted, Ask
 from raylite.actors.platform.machine import boottime, wall_us
-from raylite.actors.primary.compaction import Trims
+from raylite.actors.primary.compaction import Compaction
 from raylite.actors.primary.evidence import supply_evidence
 from raylite.actors.primary.log_reading import LogReading
 from raylite.actors.primary.outbox import Outbox
@@ -42,22 +42,22 @@ class Owner(Protocol):
     """Who reigns: what the core wants of the database itself."""
 
     def begin(self, adopted: Adopted) -> None:
-        """Make the reign's first entry and hand it to `Relay.committed`."""
+        """Make the reign's first entry and hand it to `Replicator.replicate`."""
 
-    def replay(self, place: Bookmark) -> None:
-        """Bring the file up to this confirmed entry, then call `Relay.replayed`."""
+    def replay(self, position: Bookmark) -> None:
+        """Bring the file up to this confirmed entry, then call `Replicator.replayed`."""
 
     def propose(self, members: Members) -> None:
-        """Make an entry that changes the members and hand it to `Relay.committed`."""
+        """Make an entry that changes the members and hand it to `Replicator.replicate`."""
 
-    def confirmed(self) -> None:
+    def committed(self) -> None:
         """More is confirmed."""
 
     def fenced(self, epoch: int) -> None:
         """A higher epoch was promised: the reign is over."""
 
 
-class Relay:
+class Replicator:
     """The replication traffic of one epoch. All methods belong to the event loop.
 
     Attributes:
@@ -72,19 +72,19 @@ class Relay:
         self._outboxes: dict[str, Outbox] = {}
         self._replicas: dict[str, Connection] = {}
         self._informed: set[str] = set()
-        self._confirmed_us = 0
+        self._committed_us = 0
         self.is_idle, self._woken = False, asyncio.Event()
         self.member_reviews: list[asyncio.Event] = []
-        self._trims = Trims(self.core, self._link)
+        self._trims = Compaction(self.core, self._link)
         self.read = LogReading(reign, self._link).read
         service.hold(supply_evidence(reign.takeover, service, reign.name))
         self._ticker = service.hold(self._tick())
 
     # Events from the database
 
-    def committed(self, made: Sequence[Made]) -> None:
+    def replicate(self, made: Sequence[NewChunk]) -> None:
         """New pieces, in the log's order."""
-        self._carry_out(self.core.committed(made, boottime()))
+        self._carry_out(self.core.replicate(made, boottime()))
 
     def replayed(self) -> None:
         """The file is where `Owner.replay` wanted it."""
@@ -139,7 +139,7 @@ class Relay:
             decided = asyncio.Event()
             deadline = now + limits.PEER_SILENCE_SECONDS
             told: Told = lambda bookmark, error: decided.set()  # noqa: E731
-            self.finished(Waiting(told, leader.confirmed, False, deadline))
+            self.finished(Waiting(told, leader.committed, False, deadline))
             await decided.wait()
         return leader is not None and leader.may_answer(boottime())
 
@@ -156,7 +156,7 @@ class Relay:
         leader = self.core.leader
         if leader is None:
             return False
-        return leader.confirmation.unconfirmed > 0 or any(
+        return leader.commit_index.uncommitted > 0 or any(
             not one.answers(boottime()) or self._trims.is_owed(one.id)
             for one in leader.peers.values()
             if one.member is not None and one.member.follower == follower
@@ -190,15 +190,15 @@ class Relay:
     def follow(self, connection: Connection, message: m.Follow) -> None:
         """A replica asks for the stream over this connection; raises `NotPrimary`."""
         peer, leader = message.replica, self.core.leader
-        if leader and message.confirmed.epoch > leader.epoch and leader.may_answer(boottime()):
+        if leader and message.committed.epoch > leader.epoch and leader.may_answer(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
-            connection.post(m.Diverged(self.core.database, message.confirmed.epoch), lambda reply: None)
-        elif leader and message.confirmed.epoch > leader.epoch:
+            connection.post(m.Diverged(self.core.database, message.committed.epoch), lambda reply: None)
+        elif leader and message.committed.epoch > leader.epoch:
             self.renew()  # this primary is then fenced, or has a lease at the replica's next attempt
         self._drop_replica(peer)
         self._replicas[peer] = connection
         try:
-            effects = self.core.follow(peer, message.confirmed, boottime())
+            effects = self.core.follow(peer, message.committed, boottime())
         except Error:
             del self._replicas[peer]
             raise
@@ -263,16 +263,16 @@ class Relay:
                 case Ask():
                     self._ask(effect)
                 case Forward():
-                    self._append(effect, list(effect.pieces))
+                    self._append(effect, list(effect.chunks))
                 case Fetch():
                     self._fetch(effect)
                 case Rebase():
                     self._rebase(effect)
                 case lead.Diverge():
                     self._diverge(effect.peer)
-                case lead.Confirmed():
-                    self._confirmed_us = wall_us()
-                    self._owner.confirmed()
+                case lead.Committed():
+                    self._committed_us = wall_us()
+                    self._owner.committed()
                 case _:
                     self._tell_owner(effect)
         if self.is_idle and self.core.has_work(boottime()):
@@ -289,7 +289,7 @@ class Relay:
             case core.Begin():
                 self._owner.begin(effect.adopted)
             case core.Replay():
-                self._owner.replay(effect.place)
+                self._owner.replay(effect.position)
             case Propose():
                 self._owner.propose(effect.members)
                 self.review_members()
@@ -305,7 +305,7 @@ class Relay:
     def _missing(self, peer: str, first: int) -> None:
         self._carry_out(self.core.missing(peer, first, boottime()))
 
-    def _append(self, effect: Ship | Forward, pieces: list[bytes]) -> None:
+    def _append(self, effect: Ship | Forward, chunks: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer
         if leader is None or peer not in leader.peers or self.core.phase is core.Phase.OVER:
@@ -321,7 +321,7 @@ class Relay:
         newest: Bookmark | None = None
         if member is None and peer not in self._informed and self.core.history is not None:
             self._informed.add(peer)
-            epochs, newest = self.core.history.epochs, leader.confirmed
+            epochs, newest = self.core.history.epochs, leader.committed
         message = m.Append(
             self.core.database,
             member.incarnation if member else "",
@@ -329,10 +329,10 @@ class Relay:
             leader.epoch,
             self.core.directory,
             effect.previous,
-            pieces,
-            effect.place,
-            effect.confirmed,
-            self._confirmed_us,
+            chunks,
+            effect.position,
+            effect.committed,
+            self._committed_us,
             epochs,
             newest,
             self.core.on_demand,
@@ -346,8 +346,8 @@ class Relay:
     def _fetched(self, effect: Fetch, reply: Payload | Error | None) -> None:
         if not isinstance(reply, m.FromFollower):
             reply = m.Unknown(self.core.database, 0)
-        pieces = describe_all(reply.after, reply.pieces) if isinstance(reply, m.Pieces) else []
-        self._carry_out(self.core.fetched(effect.peer, reply, pieces, boottime()))
+        chunks = describe_all(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
+        self._carry_out(self.core.fetched(effect.peer, reply, chunks, boottime()))
 
     def _rebase(self, effect: Rebase) -> None:
         leader = self.core.leader

@@ -14,7 +14,7 @@ from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.replay import advance_by, bring_up
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import RealFiles, full_as_error
@@ -26,8 +26,8 @@ from raylite.policies.errors import Error, NotPrimary, Unreachable
 class Resolution:
     """The steps of `raylite resolve`. Each can be repeated, and returns what it did, in words."""
 
-    def __init__(self, service: Service, relay: Relay) -> None:
-        self._service, self._relay, self._core = service, relay, relay.core
+    def __init__(self, service: Service, replicator: Replicator) -> None:
+        self._service, self._replicator, self._core = service, replicator, replicator.core
 
     def unblock(self) -> list[str]:
         """Let a takeover go on although its followers lack a confirmed entry."""
@@ -51,7 +51,9 @@ class Resolution:
         inspect = m.Inspect(self._core.database)
         requests = (self._service.ask_once(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
-        if not await self._relay.has_lease():  # the entries of a newer primary would look like a conflict
+        if (
+            not await self._replicator.has_lease()
+        ):  # the entries of a newer primary would look like a conflict
             raise NotPrimary(self._core.name, self._core.epoch)
         done: list[str] = []
         for follower, held in zip(followers, answers, strict=True):
@@ -59,7 +61,7 @@ class Resolution:
                 done.append(f"could not check {follower}, because it does not respond")
             elif isinstance(held, BaseException):
                 raise held
-            elif isinstance(held, m.Holding) and not history.contains(held.confirmed):
+            elif isinstance(held, m.Holding) and not history.contains(held.committed):
                 path = await self._save(follower, held)
                 done.append(
                     self._audit(
@@ -81,7 +83,7 @@ class Resolution:
         foreign, leader = await archiving.foreign_entry(), self._core.leader
         if foreign is None:
             return []
-        if leader is None or not await self._relay.has_lease():
+        if leader is None or not await self._replicator.has_lease():
             raise NotPrimary(self._core.name, self._core.epoch)
         if foreign.epoch >= leader.epoch:
             await self._restart_above(foreign.epoch)
@@ -102,7 +104,7 @@ class Resolution:
 
     async def _restart_above(self, epoch: int) -> None:
         core = self._core
-        self._relay.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
+        self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
             requests = (
                 self._service.ask_once(
@@ -122,14 +124,14 @@ class Resolution:
     async def _save(self, follower: str, held: m.Holding) -> Path:
         """Build the database at the follower's last entry, which may have been acknowledged too."""
 
-        async def read(after: Bookmark) -> m.Pieces | m.Missing:
+        async def read(after: Bookmark) -> m.Chunks | m.Missing:
             request = m.Read(held.database, held.incarnation, after, limits.READ_BYTES)
             reply = await self._service.ask_once(follower, request)
-            if not isinstance(reply, m.Pieces | m.Missing):
+            if not isinstance(reply, m.Chunks | m.Missing):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
-        folder = self._service.place("lost")
+        folder = self._service.path("lost")
         target, scratch = folder / f"{self._core.name}-{held.tail}.sqlite", folder / f"scratch-{token_hex(8)}"
         with full_as_error(folder):
             directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)

@@ -28,7 +28,7 @@ class _Note(msgspec.Struct, frozen=True):
     found: Verified | None
 
 
-class Drill:
+class RestoreCheck:
     """Now and then restores the database from cold storage alone and compares the two: that a restore works is known
     only once it was done.
 

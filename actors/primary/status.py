@@ -38,7 +38,7 @@ def primary_status(
         os.getpid(),
         _state(core),
         core.epoch if core else 0,
-        str(leader.confirmed) if leader else "",
+        str(leader.committed) if leader else "",
         None,
         wal_bytes,
         answering=leader.voters.answering(boottime()) if leader else 0,

@@ -213,7 +213,7 @@ class Registry(TokenMethods, PrimaryMethods):
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
             doing = found or (
                 "the registry is still starting"
-                if self.primary.relay
+                if self.primary.replicator
                 else "another process has locked its directory"
             )
             raise Unreachable(

@@ -75,10 +75,10 @@ class ReplicaCopy:
         """
         return self._reads is not None and self._file is not None and self._file.serves
 
-    def must_show(self, confirmed: Bookmark) -> None:
+    def must_show(self, committed: Bookmark) -> None:
         """The primary's newest confirmed entry, when it began to send."""
         if self._file is not None:
-            self._file.must_show(confirmed)
+            self._file.must_show(committed)
 
     @property
     def wal_bytes(self) -> int:
@@ -90,9 +90,9 @@ class ReplicaCopy:
         """Whether very much was written since readers keep its WAL from being emptied; one entry may be as large."""
         return self._file is not None and self._file.held_back_bytes > limits.REPLICA_WAL_BYTES
 
-    async def open(self, place: Path, check: CheckHistory) -> Bookmark:
+    async def open(self, root: Path, check: CheckHistory) -> Bookmark:
         """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
-        directory = self._directory = await Directory.acquire(place, self._settings.config.lease_seconds)
+        directory = self._directory = await Directory.acquire(root, self._settings.config.lease_seconds)
         file = self._file = await self._open(directory, check)
         self._applier = Applier(file)
         path, config = str(file.database), self._settings.config
@@ -287,12 +287,12 @@ class ReplicaCopy:
         return self._applier
 
 
-Change = core.Write | core.CutTo | core.Publish
+Change = core.Write | core.Truncate | core.Publish
 
 
 def _is_small(changes: Sequence[Change]) -> bool:
     writes = [one for one in changes if isinstance(one, core.Write)]
-    return sum(one.size for write in writes for one in write.pieces) <= INLINE_BYTES
+    return sum(one.size for write in writes for one in write.chunks) <= INLINE_BYTES
 
 
 class Applier:
@@ -327,21 +327,21 @@ class Applier:
     def _apply(self, change: Change) -> None:
         match change:
             case core.Write():
-                self._file.append(change.pieces, change.encoded)
-            case core.CutTo():
-                self._file.cut(change.place)
+                self._file.append(change.chunks, change.encoded)
+            case core.Truncate():
+                self._file.cut(change.position)
             case core.Publish():
-                self._file.publish(change.place)
+                self._file.publish(change.position)
 
 
 class Shown:
     """What readers of a replica are certain to see, and waiting until they see enough.
 
-    `place` is the newest such entry. lag_ms: its age when it was shown, if known. on_show: called after each entry.
+    `position` is the newest such entry. lag_ms: its age when it was shown, if known. on_show: called after each entry.
     """
 
-    def __init__(self, place: Bookmark) -> None:
-        self.place = place
+    def __init__(self, position: Bookmark) -> None:
+        self.position = position
         self.lag_ms: float | None = None
         self.on_show: Callable[[], None] | None = None
         self._measured_at = 0.0
@@ -355,15 +355,15 @@ class Shown:
 
     def show(self, publish: Publish) -> None:
         """Readers see everything up to this entry."""
-        if publish.place.sequence > self.place.sequence:
-            self.place = publish.place
+        if publish.position.sequence > self.position.sequence:
+            self.position = publish.position
         if self._progress is not None:
             self._progress.set_result(None)
             self._progress = None
         if self.on_show is not None:
             self.on_show()
-        if publish.confirmed_us:
-            self.lag_ms = max(0, wall_us() - publish.confirmed_us) / 1000
+        if publish.committed_us:
+            self.lag_ms = max(0, wall_us() - publish.committed_us) / 1000
             self._measured_at = boottime()
 
     async def reaches(self, bookmark: Bookmark, serves: Callable[[], bool]) -> bool:
@@ -378,4 +378,4 @@ class Shown:
 
     def covers(self, bookmark: Bookmark) -> bool:
         """Whether readers see the bookmark's entry now."""
-        return (bookmark.epoch, bookmark.sequence) <= (self.place.epoch, self.place.sequence)
+        return (bookmark.epoch, bookmark.sequence) <= (self.position.epoch, self.position.sequence)

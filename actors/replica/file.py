@@ -22,7 +22,7 @@ from typing import IO, Final
 import apsw
 import msgspec
 
-from raylite.actors.core.chunk import Header, Pages, Piece, decode_pages
+from raylite.actors.core.chunk import Chunk, Header, Pages, decode_pages
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.in_process import Marks
@@ -44,7 +44,7 @@ _RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 class Held(msgspec.Struct, frozen=True):
     """A piece beyond what is published. end: where its frames end; written: None if it has no pages."""
 
-    place: Bookmark
+    position: Bookmark
     last: bool
     database_pages: int
     end: Mark
@@ -115,61 +115,61 @@ class ReplicaFile:
         """Whether readers may begin now."""
         return self.goal is None and not self._catches_up
 
-    def must_show(self, place: Bookmark) -> None:
+    def must_show(self, position: Bookmark) -> None:
         """The newest confirmed entry when the primary began to send. Any thread may call it."""
-        self._needed = place
+        self._needed = position
 
     @property
     def tail(self) -> Bookmark:
         """Where what was appended ends."""
-        return self._held[-1].place if self._held else self.published
+        return self._held[-1].position if self._held else self.published
 
     @property
     def wal_bytes(self) -> int:
         """Bytes of the WAL in use, published or not."""
         return self._wal.size
 
-    def append(self, pieces: Sequence[Piece], encoded: Sequence[bytes | memoryview]) -> None:
+    def append(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
         """Puts pieces behind the tail; readers see nothing of them. An entry may come in many calls.
 
-        pieces: what `encoded` are, each known to follow the one before. Raises `Corrupt` if one cannot be applied,
+        chunks: what `encoded` are, each known to follow the one before. Raises `Corrupt` if one cannot be applied,
         `StorageFull`; the pieces before it were taken.
         """
         self._check()
-        for piece, one in zip(pieces, encoded, strict=True):
+        for chunk, one in zip(chunks, encoded, strict=True):
             try:
                 header, pages = decode_pages(one)
             except Corrupt as error:
                 raise self._break(error.reason) from error
-            self._put(piece.place, header, pages)
+            self._put(chunk.position, header, pages)
 
-    def publish(self, place: Bookmark) -> None:
+    def publish(self, position: Bookmark) -> None:
         """Shows all up to this entry, whole: every snapshot taken from now on has it. It must be confirmed.
 
         `mark` is raised before. Until the goal of an earlier process is passed, this only notes the place. Raises
         `Corrupt` if the entry is not held, or the goal is not in this log.
         """
         self._check()
-        count = self._count_to(place)
+        count = self._count_to(position)
         if count and not self._held[count - 1].last:
-            raise self._break(f"bookmark {place} is not the end of a log entry")
-        self.mark = place
-        self._marks.may_be_seen(place)
+            raise self._break(f"bookmark {position} is not the end of a log entry")
+        self.mark = position
+        self._marks.may_be_seen(position)
         self._hidden = count
         if self._passes_goal(count):
             self._show(count)
             needed = self._needed
             if self._catches_up and needed is not None:
-                self._catches_up = (place.epoch, place.sequence) < (needed.epoch, needed.sequence)
+                self._catches_up = (position.epoch, position.sequence) < (needed.epoch, needed.sequence)
             if not self._catches_up:
-                self._marks.is_shown(place)
+                self._marks.is_shown(position)
 
-    def cut(self, place: Bookmark) -> None:
+    def cut(self, position: Bookmark) -> None:
         """Takes back all that was appended behind this place; raises `Corrupt` if that was published already."""
         self._check()
-        count = self._count_to(place)
+        count = self._count_to(position)
         if count < self._hidden:
-            raise self._break(f"cannot roll back to {place}, because later entries are committed")
+            raise self._break(f"cannot roll back to {position}, because later entries are committed")
         if count < len(self._held):
             self._wal.cut(self._held[count - 1].end if count else self._wal.published)
             del self._held[count:]
@@ -193,8 +193,8 @@ class ReplicaFile:
             self._generation.set_certain(self.published)
             return True
         self._generation.set_goal(self.published)
-        place = self._generation.path
-        with full_as_error(place), tempfile.TemporaryFile(dir=place) as spare:
+        path = self._generation.path
+        with full_as_error(path), tempfile.TemporaryFile(dir=path) as spare:
             try:
                 with self._guard.lowered():
                     if not self._guard.copy_wal():
@@ -241,23 +241,23 @@ class ReplicaFile:
 
     # Appending
 
-    def _put(self, place: Bookmark, header: Header, pages: Pages) -> None:
+    def _put(self, position: Bookmark, header: Header, pages: Pages) -> None:
         inside = bool(self._held) and not self._held[-1].last
-        if place.sequence != self.tail.sequence + (not inside):
-            raise self._break(f"log entry {place} cannot follow {self.tail}")
+        if position.sequence != self.tail.sequence + (not inside):
+            raise self._break(f"log entry {position} cannot follow {self.tail}")
         if pages.numbers:
-            frames = self._frames(place, header, pages)
+            frames = self._frames(position, header, pages)
             written = self._wal.append(frames, leads=not inside)
         elif inside:
-            raise self._break(f"log entry {place} continues with a part that has no pages")
+            raise self._break(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
-        self._held.append(Held(place, header.last, header.database_pages, self._wal.end, written))
+        self._held.append(Held(position, header.last, header.database_pages, self._wal.end, written))
 
-    def _frames(self, place: Bookmark, header: Header, pages: Pages) -> bytearray:
+    def _frames(self, position: Bookmark, header: Header, pages: Pages) -> bytearray:
         count = len(pages.numbers)
         if header.page_size != PAGE_SIZE:
-            raise self._break(f"log entry {place} has an unexpected page size ({header.page_size})")
+            raise self._break(f"log entry {position} has an unexpected page size ({header.page_size})")
         frames = bytearray(count * FRAME_BYTES)
         for index, (number, content) in enumerate(zip(pages.numbers, pages.contents, strict=True)):
             commits = header.last and index == count - 1
@@ -266,21 +266,23 @@ class ReplicaFile:
 
     # Publishing
 
-    def _count_to(self, place: Bookmark) -> int:
+    def _count_to(self, position: Bookmark) -> int:
         """How many held pieces there are up to this place."""
-        if place.digest == self.published.digest:
+        if position.digest == self.published.digest:
             return 0
         for count, held in enumerate(self._held, 1):
-            if held.place.digest == place.digest:
+            if held.position.digest == position.digest:
                 return count
         raise self._break(
-            f"log entry {place} is not among the entries that the replica received after {self.published}"
+            f"log entry {position} is not among the entries that the replica received after {self.published}"
         )
 
     def _passes_goal(self, count: int) -> bool:
         """Whether the copy is whole once the first `count` pieces show."""
         goal = self.goal
-        if goal is None or any(held.last and held.place.digest == goal.digest for held in self._held[:count]):
+        if goal is None or any(
+            held.last and held.position.digest == goal.digest for held in self._held[:count]
+        ):
             return True
         if self.mark.sequence >= goal.sequence or self.mark.epoch > goal.epoch:
             raise self._break(

@@ -39,7 +39,7 @@ _LOOKS: Final = 100
 _Reader = tuple[int, Engine | None]
 """A descriptor of the marks, to which the lock belongs, and a connection once it was needed."""
 _FINDING: Final = threading.Lock()
-_FOUND: Final[dict[Path, NearCopy]] = {}
+_FOUND: Final[dict[Path, InProcessReplica]] = {}
 
 
 def this_boot() -> bytes:
@@ -89,7 +89,7 @@ class Marks:
         self._medium.barrier()
 
 
-class NearCopy:
+class InProcessReplica:
     """A copy that another process of this node writes. Any thread of the process that opened it may read.
 
     `_engines`: all connections. Invariant: a process has one generation of a copy open at a time, for they have the
@@ -110,7 +110,7 @@ class NearCopy:
         self._place_of = lru_cache(_LOOKS)(Bookmark.unpack)
 
     @classmethod
-    def find(cls, place: Path, config: Config = DEFAULT_CONFIG) -> NearCopy | None:
+    def find(cls, place: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
         """The copy of the replica whose directory is `place`, or lately one beside it; None if none lives there."""
         if not _FINDING.acquire(blocking=False):  # another thread's, or one's that was lost in a fork
             return None

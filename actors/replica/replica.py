@@ -87,11 +87,11 @@ class Replica(Service):
 
     async def _start(self) -> None:
         config = self.config
-        certain = await self._copy.open(self.place(config.directory), self._check_history)
-        self._shown.place = certain
+        certain = await self._copy.open(self.path(config.directory), self._check_history)
+        self._shown.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._past = ReplicaPast(self.settings, config.database_id, self.place("past"))
+            self._past = ReplicaPast(self.settings, config.database_id, self.path("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
         self._cursors = Cursors(
             config.database, self._copy.spool, self.settings.config, self.served, self._damaged
@@ -101,9 +101,9 @@ class Replica(Service):
             self._following = Following(self, config.database, log, self._copy, self._shown)
         self._decided.set()
 
-    async def _check_history(self, place: Bookmark) -> Bookmark | None:
+    async def _check_history(self, position: Bookmark) -> Bookmark | None:
         """See `CheckHistory`. Without an answer the replica trusts cold storage, so that a cut-off region can read."""
-        request = m.Read(self.config.database_id, "", place, 0)
+        request = m.Read(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
                 while True:
@@ -141,7 +141,7 @@ class Replica(Service):
         """See `watchers.Progress`."""
         if self._following is None or not self._copy.serves:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
-        return self._shown.place, self._following.log.history
+        return self._shown.position, self._following.log.history
 
     def _check_running(self) -> None:
         if self.is_fenced:
@@ -266,7 +266,7 @@ class Replica(Service):
     @property
     def position(self) -> Bookmark | None:
         """The newest entry that readers see, or None while the replica cannot serve reads."""
-        return self._shown.place if self._copy.serves else None
+        return self._shown.position if self._copy.serves else None
 
     @property
     def memory_bytes(self) -> int:
@@ -326,7 +326,7 @@ class Replica(Service):
         lag_ms = self._shown.recent_lag_ms if connected and copy.full is None else None
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if copy.serves else "catching up",
-            following.log.epoch if following else 0, str(self._shown.place), lag_ms, copy.wal_bytes,
+            following.log.epoch if following else 0, str(self._shown.position), lag_ms, copy.wal_bytes,
             problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
             under_way=len(self.under_way()), confirm_lag_ms=self._shown.lag_ms,
         )  # fmt: skip

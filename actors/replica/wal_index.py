@@ -145,11 +145,11 @@ class WalIndex:
     def add(self, frame: int, page: int) -> None:
         """Says that this frame, the next one, holds that page; readers do not see it before `publish`."""
         block = self._blocks[_block_of(frame)]
-        place = frame - block.before
-        if place == 1:
+        position = frame - block.before
+        if position == 1:
             self._medium.copy(block.memory, 0, bytes(len(block.memory)))
         slots, slot = block.slots, (page * 383) & (SLOTS - 1)
-        for _ in range(place):
+        for _ in range(position):
             if not slots[slot]:
                 break
             slot = (slot + 1) & (SLOTS - 1)
@@ -157,8 +157,8 @@ class WalIndex:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
             )
-        self._medium.put(block.pages, place - 1, page)
-        self._medium.put(slots, slot, place)
+        self._medium.put(block.pages, position - 1, page)
+        self._medium.put(slots, slot, position)
 
     def cut(self, frames: int) -> None:
         """Forgets every frame beyond this many, none of them published (`walCleanupHash`).

@@ -157,7 +157,7 @@ class Service:
         self.watch_budget: WatchBudget = hosting.host.watch_budget if hosting else WatchBudget()
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
-        around.keep_log(self.place("logs"), name)
+        around.keep_log(self.path("logs"), name)
         self._party = Party(self.identity, self.handle, around.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_failed_dial = False
@@ -199,7 +199,7 @@ class Service:
             return ()
         return server.result().problems
 
-    def place(self, directory: str) -> Path:
+    def path(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
         return node_directory(self.settings.data_dir, self.settings.virtual) / directory
 

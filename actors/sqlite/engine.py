@@ -141,7 +141,7 @@ class Engine(EngineBase):
         self._commits.release([execution])
         return execution
 
-    def execute_together(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
+    def execute_group(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
         """Run queries in order as one group commit, each with a timeout of `seconds`.
 
         The queries must be cacheable SQL, and none may be a script.
@@ -165,9 +165,9 @@ class Engine(EngineBase):
                 if self._trace.wrote and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
                 held += self._trace.result_limits.bytes
-                if held > limits.TOGETHER_BYTES:
+                if held > limits.GROUP_COMMIT_BYTES:
                     raise LimitExceeded(
-                        "the total size of a group commit's results", held, limits.TOGETHER_BYTES, "bytes"
+                        "the total size of a group commit's results", held, limits.GROUP_COMMIT_BYTES, "bytes"
                     )
                 ran.append((self._trace.done, self._trace.wrote))
             self._internal.once(COMMIT)

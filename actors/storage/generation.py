@@ -225,15 +225,15 @@ class Replay:
     """Brings a database file that nobody has open to a confirmed entry, without a WAL: for a primary that starts.
 
     Pages go straight into the file; SQLite must not have it open. The record's goal is set on entering this context and
-    its certain place on leaving, if all went well and `place` is reached. An older goal behind `place` stays.
+    its certain place on leaving, if all went well and `position` is reached. An older goal behind `position` stays.
     """
 
-    def __init__(self, generation: Generation, place: Bookmark) -> None:
-        self.place, self.reached = place, generation.certain
+    def __init__(self, generation: Generation, position: Bookmark) -> None:
+        self.position, self.reached = position, generation.certain
         self._generation = generation
         goal = generation.goal
-        # One of an earlier epoch is not behind `place` in any log.
-        self._ends_early = bool(goal and goal.sequence > place.sequence and goal.epoch >= place.epoch)
+        # One of an earlier epoch is not behind `position` in any log.
+        self._ends_early = bool(goal and goal.sequence > position.sequence and goal.epoch >= position.epoch)
         self._old_goal = None if self._ends_early else goal
         self._keys = generation.keys.copy()
         self._whole = True
@@ -241,43 +241,43 @@ class Replay:
 
     def __enter__(self) -> Self:
         if not self._ends_early:
-            self._generation.set_goal(self.place)
+            self._generation.set_goal(self.position)
         self._fd = os.open(self._generation.database, os.O_RDWR | os.O_CLOEXEC)
         return self
 
     def write(self, encoded: bytes | memoryview) -> Bookmark:
         """Writes the next piece; returns its place. Raises `Corrupt` if it cannot be the next, `StorageFull`."""
-        piece = describe(self.reached, encoded)
+        chunk = describe(self.reached, encoded)
         header, pages = decode_pages(encoded)
-        if self.reached == self.place or (pages.numbers and header.page_size != PAGE_SIZE):
+        if self.reached == self.position or (pages.numbers and header.page_size != PAGE_SIZE):
             raise Corrupt(
                 "the log that was being applied to a database copy",
-                f"entry {piece.place}",
-                f"the log should have ended at bookmark {self.place}, before this entry"
-                if self.reached == self.place
+                f"entry {chunk.position}",
+                f"the log should have ended at bookmark {self.position}, before this entry"
+                if self.reached == self.position
                 else f"the entry has a page size of {header.page_size} instead of {PAGE_SIZE}",
             )
         for number, content in zip(pages.numbers, pages.contents, strict=True):
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))
         if header.last and header.database_pages:
             os.ftruncate(self._fd, header.database_pages * PAGE_SIZE)
-        self._keys.add(piece.place.sequence, notes_of(header))
-        self._advance(piece.place, whole=piece.last)
-        return piece.place
+        self._keys.add(chunk.position.sequence, notes_of(header))
+        self._advance(chunk.position, whole=chunk.last)
+        return chunk.position
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         os.close(self._fd)
         if kind is not None:
             return
-        if self.reached.digest != self.place.digest or not self._whole or self._old_goal:
+        if self.reached.digest != self.position.digest or not self._whole or self._old_goal:
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"last entry {self.reached}",
-                f"the log did not reach the target entry {self._old_goal or self.place}",
+                f"the log did not reach the target entry {self._old_goal or self.position}",
             )
-        self._generation.set_certain(self.place, self._keys)
+        self._generation.set_certain(self.position, self._keys)
 
-    def _advance(self, place: Bookmark, *, whole: bool) -> None:
-        self.reached, self._whole = place, whole
-        if whole and self._old_goal and self._old_goal.digest == place.digest:
+    def _advance(self, position: Bookmark, *, whole: bool) -> None:
+        self.reached, self._whole = position, whole
+        if whole and self._old_goal and self._old_goal.digest == position.digest:
             self._old_goal = None

@@ -14,14 +14,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raylite.actors.core.idempotency import KEY_BYTES
-from raylite.actors.core.messages import RelayMessage
+from raylite.actors.core.messages import ReplicationMessage
 from raylite.policies import errors
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.features.calls import Call, CallFailure
 from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Mode, Query, check_values
 
-Payload = RelayMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
+Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
 
 REQUEST: Final = 1
 REPLY: Final = 2

@@ -48,19 +48,19 @@ class Checkpointer:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
         if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
             return
-        if not self._leader.confirmation.unconfirmed and self._writer.state is not WriterState.CLOSED:
-            self._is_running, confirmed = True, self._leader.confirmed
+        if not self._leader.commit_index.uncommitted and self._writer.state is not WriterState.CLOSED:
+            self._is_running, committed = True, self._leader.committed
             self._hold(
-                self._await(self._writer.maintain(partial(self._file.checkpoint, confirmed)), confirmed)
+                self._await(self._writer.maintain(partial(self._file.checkpoint, committed)), committed)
             )
 
-    async def _await(self, checkpoint: asyncio.Future[int], confirmed: Bookmark) -> None:
+    async def _await(self, checkpoint: asyncio.Future[int], committed: Bookmark) -> None:
         """Wait for the checkpoint, and retry after a pause if the disk was full or a reader held the WAL."""
         pause = 0.0
         try:
             size = await checkpoint
             self.full = None
-            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.confirmed == confirmed:
+            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.committed == committed:
                 pause = limits.RETRY_SECONDS
         except StorageFull as error:
             self.full, pause = error, limits.FULL_RETRY_SECONDS

@@ -15,7 +15,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import encode_notes
 from raylite.actors.features.calls.savepoints import CallEngine
 from raylite.actors.features.files.load_state import Load
@@ -77,7 +77,7 @@ class PrimaryFile:
         self,
         generation: Generation,
         writer: EntryWriter,
-        hand_on: Callable[[Sequence[Made]], None],
+        hand_on: Callable[[Sequence[NewChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
         hosted: bool = False,
@@ -138,8 +138,8 @@ class PrimaryFile:
         """What is said of a query that need not run any more, or must not."""
         return self._ran(Execution([], False, error), self._writer.tail)
 
-    def run_together(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
-        """Runs queries in one transaction, which becomes one entry; see `Engine.execute_together`, also for `Apart`.
+    def commit_group(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
+        """Runs queries in one transaction, which becomes one entry; see `Engine.execute_group`, also for `Apart`.
 
         Those that need not run, or must not, as their keys tell, hold up no others.
         """
@@ -147,7 +147,7 @@ class PrimaryFile:
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
         try:
             with self._metered():
-                executions = self.engine.execute_together(self._asked, seconds) if self._asked else []
+                executions = self.engine.execute_group(self._asked, seconds) if self._asked else []
         finally:
             self._asked = ()
         mark = self._writer.tail
@@ -239,15 +239,15 @@ class PrimaryFile:
         """Makes an entry that changes the members, and hands it on."""
         self._hand_on([self._writer.members(members)])
 
-    def checkpoint(self, confirmed: Bookmark) -> int:
+    def checkpoint(self, committed: Bookmark) -> int:
         """Copies the WAL into the database file if all of it is confirmed; the WAL's bytes in use after that."""
-        if confirmed.digest != self._writer.tail.digest:
+        if committed.digest != self._writer.tail.digest:
             return self._wal.size
-        self._generation.set_goal(confirmed)
+        self._generation.set_goal(committed)
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
             return self._wal.size
-        self._generation.set_certain(confirmed, self._keys)
+        self._generation.set_certain(committed, self._keys)
         self._wal.checkpointed()
         return self._wal.size
 
@@ -313,7 +313,7 @@ class PrimaryFile:
     def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
         commit = self._wal.commit(frames)
         pages, notes = commit.pages, self._notes(self._call_outcomes or executions)
-        made: list[Made] = []
+        made: list[NewChunk] = []
         made_bytes = 0
         for one in self._writer.write(commit.page_size, commit.database_pages, pages, self._wal.read, notes):
             made.append(one)

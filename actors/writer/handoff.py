@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raylite.actors.core.entry_writer import Made
+from raylite.actors.core.entry_writer import NewChunk
 from raylite.actors.core.leader import Leader
 from raylite.actors.platform import machine
 from raylite.policies import limits
@@ -17,9 +17,9 @@ class HandOver:
     The loop takes it over before the results of the queries that made it.
     """
 
-    def __init__(self, take: Callable[[Sequence[Made]], None]) -> None:
+    def __init__(self, take: Callable[[Sequence[NewChunk]], None]) -> None:
         self._take, self._is_closed = take, False
-        self._made: deque[Sequence[Made]] = deque()
+        self._made: deque[Sequence[NewChunk]] = deque()
         self._flow = machine.here.event()
         self._flow.set()
 
@@ -28,7 +28,7 @@ class HandOver:
         """Whether `put` would wait for the followers."""
         return not self._flow.is_set()
 
-    def put(self, made: Sequence[Made]) -> None:
+    def put(self, made: Sequence[NewChunk]) -> None:
         """New pieces, from the database's thread; it waits here while too much is unconfirmed."""
         if not self._is_closed:
             self._made.append(made)
@@ -39,7 +39,7 @@ class HandOver:
         if (
             leader
             and not self._is_closed
-            and leader.window.end - leader.confirmation.agreed > limits.UNCONFIRMED_ENTRIES
+            and leader.window.end - leader.commit_index.agreed > limits.UNCOMMITTED_ENTRIES
         ):
             self._flow.clear()
         else:
@@ -47,7 +47,7 @@ class HandOver:
 
     def take_over(self) -> None:
         """What was made by now, on the loop; while the thread waits for followers also if that is nothing."""
-        made: list[Made] = []
+        made: list[NewChunk] = []
         while self._made:
             made += self._made.popleft()
         if (made or not self._flow.is_set()) and not self._is_closed:

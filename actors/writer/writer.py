@@ -282,7 +282,7 @@ class Writer:
                     )
                 return False
             candidates = [
-                one for one in islice(self._queue, limits.TOGETHER_QUERIES) if one.is_call is head.is_call
+                one for one in islice(self._queue, limits.GROUP_COMMIT_QUERIES) if one.is_call is head.is_call
             ]
             group = [*takewhile(lambda one: one.may_group and now < one.deadline, candidates)]
         if self._gathering is not None:
@@ -295,7 +295,7 @@ class Writer:
         elif len(group) == 1:
             self._start_alone(head, wal_refusal)
         else:
-            run = partial(self._file.run_together, [one.query for one in group], limits.SLOW_SECONDS)
+            run = partial(self._file.commit_group, [one.query for one in group], limits.SLOW_SECONDS)
             self._start(group, run, partial(self._group_ended, group))
         return True
 
@@ -359,7 +359,7 @@ class Writer:
         if query.mode is Mode.COMMIT:
             return transaction.is_small
         is_point = self._file.engine.is_point_query(query)
-        transaction.is_small = transaction.is_small and is_point and query.step < limits.TOGETHER_QUERIES
+        transaction.is_small = transaction.is_small and is_point and query.step < limits.GROUP_COMMIT_QUERIES
         return is_point
 
     def _start(

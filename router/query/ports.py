@@ -8,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.routing import Candidate, RoutingPolicy
@@ -98,7 +98,7 @@ class Directory(Protocol):
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
         ...
 
-    def near(self, route: Route) -> NearCopy | None:
+    def near(self, route: Route) -> InProcessReplica | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
         ...
 

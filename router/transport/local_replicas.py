@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.service.rpc import Call
 from raylite.actors.service.service import node_directory
 from raylite.policies import limits
@@ -20,7 +20,7 @@ from raylite.router.transport.read_reports import ReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 _REMEMBERED_DATABASES: Final = 1024
-"""Only databases with dedicated actors count. `NearCopy.close_dead` closes the file of one that was evicted."""
+"""Only databases with dedicated actors count. `InProcessReplica.close_dead` closes the file of one that was evicted."""
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class _Found:
     """The result of a search. A miss holds until `until`. `called_at` is when a read last went to the actor."""
 
     actor: str
-    copy: NearCopy | None
+    copy: InProcessReplica | None
     until: float
     called_at: float
 
@@ -42,7 +42,7 @@ class LocalReplicas:
         self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
         self._reporter = ReadReporter(call)
 
-    def get(self, route: Route) -> NearCopy | None:
+    def get(self, route: Route) -> InProcessReplica | None:
         """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
 
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
@@ -67,13 +67,15 @@ class LocalReplicas:
             self._reporter.watch(copy, actor, route.database_id)
         return copy
 
-    def _find(self, database_id: str, actor: str) -> NearCopy | None:
+    def _find(self, database_id: str, actor: str) -> InProcessReplica | None:
         """Open the replica if it is in this region and its directory is on this node."""
         settings, entry = self._settings, self._routing.known(database_id)
         if entry is None or Placement(actor, self._region) not in entry.replicas:
             return None
         directory = copy_directory(database_id, f"replica-{self._region}")
-        return NearCopy.find(node_directory(settings.data_dir, settings.virtual) / directory, settings.config)
+        return InProcessReplica.find(
+            node_directory(settings.data_dir, settings.virtual) / directory, settings.config
+        )
 
     async def close(self) -> None:
         """Report the last reads, and close all replica files."""

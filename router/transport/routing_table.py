@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 import cloudpickle
 
 from raylite.actors.cluster.handles import RaySurroundings
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Placement, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
@@ -317,7 +317,7 @@ class RoutingTableWatcher:
                 self._install(name, record, route)
         if now - self._swept_at >= limits.NEAR_SECONDS:
             self._swept_at = now
-            NearCopy.close_dead()
+            InProcessReplica.close_dead()
 
     def _check_later(self, name: str) -> None:
         self._disputes.setdefault(name, self._loop.time() + DISPUTE_SECONDS)

@@ -107,14 +107,14 @@ def test_a_stopped_primary_is_replaced_and_never_answers_stale(database: raylite
         name = f"primary:{database.name}"
         old = await send(name, signal.SIGSTOP)
         await writers.acknowledges_after(time.monotonic() + 0.5, 40)
-        confirmed = here.with_session("first-primary")
-        await confirmed.prepare("SELECT count(*) FROM t").all()
+        committed = here.with_session("first-primary")
+        await committed.prepare("SELECT count(*) FROM t").all()
         with contextlib.suppress(ProcessLookupError):
             os.kill(old, signal.SIGCONT)
         for _ in range(20):
             again = here.with_session("first-primary")
             await again.prepare("SELECT count(*) FROM t").all()
-            assert again.bookmark >= confirmed.bookmark
+            assert again.bookmark >= committed.bookmark
         assert await pid_of(name) != old
 
     under_load(database, case)

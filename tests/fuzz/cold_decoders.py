@@ -39,11 +39,11 @@ _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
     _STORE, ImagePages(State(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
 ).chunks
-_PIECES = [
+_CHUNKS = [
     encode(Header(Kind.WRITE, last, 1, sequence, number, 5, 64, 2), Pages([2], [bytes([sequence]) * 64]))
     for sequence, number, last in ((1, 0, True), (2, 0, False), (2, 1, True))
 ]
-_SEGMENT = cut(DATABASE, _START, _PIECES)
+_SEGMENT = cut(DATABASE, _START, _CHUNKS)
 
 
 def _stored(name: str, data: bytes) -> MemoryStore:
@@ -58,8 +58,8 @@ def _envelope(magic: bytes, body: bytes) -> bytes:
 
 
 def _segment(data: bytes) -> bytes:
-    contents, pieces = decode(data, "a segment")
-    return cut(contents.database_id, contents.after, pieces).data
+    contents, chunks = decode(data, "a segment")
+    return cut(contents.database_id, contents.after, chunks).data
 
 
 def _forged_segment(data: bytes) -> bytes:

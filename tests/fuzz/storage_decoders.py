@@ -23,13 +23,13 @@ from raylite.actors.core.chunk import describe as described
 from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
 from raylite.actors.core.log_effects import (
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base
 from raylite.actors.follower import records
@@ -60,17 +60,17 @@ WRITE = encode(
 )
 EMPTY = encode(Header(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), Pages((), ()))
 CHANGED = encode(Header(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 0, encode_members(MEMBERS)), Pages((), ()))
-PLACE = described(START, WRITE).place
+PLACE = described(START, WRITE).position
 LATER = Bookmark(2, 9, PLACE.history, PLACE.digest)
 ROWS = Rows(("a", "b"), [(1, "x"), (None, b"y")], StatementMeta(0.5, 1, 7, True, 8192, None, 2))
 CHANGES: tuple[records.Change, ...] = (
-    StorePiece(described(START, WRITE), WRITE), StoreConfirmed(PLACE), StorePromise(7), StoreCut(START),
-    StoreFounded(MEMBERS), StoreBase(Base(PLACE, MEMBERS, ((1, 1),), 5)), records.StoreJoined("i0"), StoreGaveUp(),
+    StoreChunk(described(START, WRITE), WRITE), StoreCommitted(PLACE), StorePromise(7), StoreTruncate(START),
+    StoreBootstrap(MEMBERS), StoreBase(Base(PLACE, MEMBERS, ((1, 1),), 5)), records.StoreJoined("i0"), StoreGaveUp(),
     StoreDropped(),
 )  # fmt: skip
 
 
-def _piece(data: bytes) -> bytes:
+def _chunk(data: bytes) -> bytes:
     header, pages = decode_pages(data)
     assert encode(header, pages) == data
     return data
@@ -90,12 +90,12 @@ def _record_again(data: bytes) -> bytes | None:
     payload = memoryview(data)[head.payload : head.end]
     if zlib.crc32(payload) != head.checksum:
         return None
-    if head.kind == records.Kind.PIECE:
-        place, piece = (
-            records.decode_place(payload[: records.PLACE_BYTES]),
-            bytes(payload[records.PLACE_BYTES :]),
+    if head.kind == records.Kind.CHUNK:
+        position, chunk = (
+            records.decode_position(payload[: records.POSITION_BYTES]),
+            bytes(payload[records.POSITION_BYTES :]),
         )
-        parts = records.Parts(records.Kind.PIECE, head.database.encode(), place.pack(), piece)
+        parts = records.Parts(records.Kind.CHUNK, head.database.encode(), position.pack(), chunk)
     else:
         parts = records.take_apart(records.Record(head.database, records.decode_change(head.kind, payload)))
     others = head.databases - bool(head.database)
@@ -171,7 +171,7 @@ def _owner(data: bytes) -> bytes:
 
 DECODERS = (
     Decoder("a journal's owner", (msgspec.json.encode(OWNER),), _owner, (Corrupt, ForeignDirectory)),
-    Decoder("a piece", (WRITE, EMPTY, CHANGED), _piece),
+    Decoder("a piece", (WRITE, EMPTY, CHANGED), _chunk),
     Decoder("members", (encode_members(MEMBERS),), lambda data: encode_members(decode_members(data))),
     Decoder(
         "a journal's record", tuple(map(_record, CHANGES)), _record_again, covered=True, forge=_forged_record

@@ -9,7 +9,7 @@ from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
 from raylite.actors.core.log_index import Base
-from raylite.actors.core.messages import RelayMessage
+from raylite.actors.core.messages import ReplicationMessage
 from raylite.actors.stream import trunk_codec
 from raylite.actors.stream.codec import (
     REQUEST,
@@ -47,7 +47,7 @@ def _message(kind: type[msgspec.Struct]) -> bytes:
 
 
 def _payloads() -> tuple[bytes, ...]:
-    kinds = (*get_args(RelayMessage), *get_args(TransferRequest), *get_args(TransferReply))
+    kinds = (*get_args(ReplicationMessage), *get_args(TransferRequest), *get_args(TransferReply))
     query = Query(
         "shop", Mode.BATCH, (Statement("SELECT ?, ?", (1, b"x")), Statement("SELECT 1")), str(PLACE), 5.0, True,
         "", b"k" * 16, str(PLACE), True,

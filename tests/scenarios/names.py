@@ -14,13 +14,13 @@ from typing import cast
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Header, Kind, Pages, Piece, describe, encode, encode_members
+from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, describe, encode, encode_members
 from raylite.actors.core.log_index import Base
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
 
 DATABASE = "db"
-PIECE_BYTES = 100
+CHUNK_BYTES = 100
 _ENTRY = re.compile(
     r"(?P<name>(?P<epoch>\d+)/(?P<sequence>\d+)[a-z]?)(\*(?P<count>\d+))?(\{(?P<members>.*)\})?"
 )
@@ -29,43 +29,43 @@ _HEAD_BYTES = 48
 _HIDDEN = frozenset({"database", "encoded"})
 
 
-class Made(msgspec.Struct, frozen=True):
+class NewChunk(msgspec.Struct, frozen=True):
     """A piece, its bytes, and the place that it follows."""
 
-    piece: Piece
+    chunk: Chunk
     encoded: bytes
     before: Bookmark
 
 
 class Entries:
-    """All entries that a scenario has made, by name. Every piece has `PIECE_BYTES`, but one that names members."""
+    """All entries that a scenario has made, by name. Every piece has `CHUNK_BYTES`, but one that names members."""
 
     def __init__(self) -> None:
         start = origin(DATABASE)
-        self.places: dict[str, Bookmark] = {"0/0": start}
-        self.made: dict[str, Made] = {}
+        self.positions: dict[str, Bookmark] = {"0/0": start}
+        self.made: dict[str, NewChunk] = {}
         self._names: dict[object, str] = {start: "0/0"}
 
-    def make(self, after: Bookmark, texts: Sequence[str]) -> list[Piece]:
+    def make(self, after: Bookmark, texts: Sequence[str]) -> list[Chunk]:
         """Pieces of new entries, each behind the one before; `2/5*3` has three, `2/6{a,b,c|b,c,d}` names members."""
-        pieces: list[Piece] = []
+        chunks: list[Chunk] = []
         for text in texts:
             for name, encoded in _encoded(text):
-                before = pieces[-1].place if pieces else after
-                piece = describe(before, encoded)
+                before = chunks[-1].position if chunks else after
+                chunk = describe(before, encoded)
                 if name in self.made:
                     raise ValueError(f"{name} is made already")
-                self.made[name] = Made(piece, encoded, before)
-                self.places[name] = piece.place
-                self._names[piece.place] = self._names[encoded] = name
-                pieces.append(piece)
-        return pieces
+                self.made[name] = NewChunk(chunk, encoded, before)
+                self.positions[name] = chunk.position
+                self._names[chunk.position] = self._names[encoded] = name
+                chunks.append(chunk)
+        return chunks
 
-    def path(self, name: str) -> list[Piece]:
+    def path(self, name: str) -> list[Chunk]:
         """All pieces up to this place, from the log's beginning."""
-        path: list[Piece] = []
+        path: list[Chunk] = []
         while name != "0/0":
-            path.append(self.made[name].piece)
+            path.append(self.made[name].chunk)
             name = self._names[self.made[name].before]
         return path[::-1]
 
@@ -78,23 +78,25 @@ class Entries:
         """The name of a place or of bytes."""
         return self._names.get(value) or ("???" if isinstance(value, bytes) else str(value))
 
-    def message(self, kind: str, sender: str, receiver: str, options: Mapping[str, str]) -> m.RelayMessage:
+    def message(
+        self, kind: str, sender: str, receiver: str, options: Mapping[str, str]
+    ) -> m.ReplicationMessage:
         """A message of this kind; what `options` lacks is zero, empty, or follows from the rest."""
         make: type[msgspec.Struct] = getattr(m, kind)
         given = {"incarnation": member_of(receiver).incarnation, "replica": sender, **options}
         if kind == "Append":
-            pieces = given.get("pieces", "").rstrip("~").split(",")
-            given.setdefault("previous", self._names[self.made[pieces[0]].before] if pieces[0] else "0/0")
-            given.setdefault("place", pieces[-1] or given["previous"])
+            chunks = given.get("chunks", "").rstrip("~").split(",")
+            given.setdefault("previous", self._names[self.made[chunks[0]].before] if chunks[0] else "0/0")
+            given.setdefault("position", chunks[-1] or given["previous"])
         fields = [one for one in msgspec.structs.fields(make) if one.name in given or one.required]
         values = {one.name: self._value(one.name, given.get(one.name), one.type) for one in fields}
-        return cast("Callable[..., m.RelayMessage]", make)(**values)
+        return cast("Callable[..., m.ReplicationMessage]", make)(**values)
 
     def _value(self, field: str, text: str | None, kind: object) -> object:
         match field, kind:
             case "database", _:
                 return DATABASE
-            case "pieces", _:
+            case "chunks", _:
                 return [self.encoded(one) for one in text.split(",")] if text else []
             case "members", _:
                 return members_of(text or "a,b,c")
@@ -102,9 +104,9 @@ class Entries:
                 pairs = (one.split(":") for one in (text or "").split(","))
                 return tuple((int(epoch), int(first)) for epoch, first in pairs)
             case "base" | "start", _ if kind is not Bookmark:
-                return Base(self.places[text], members_of("a,b,c")) if text else None
+                return Base(self.positions[text], members_of("a,b,c")) if text else None
             case _ if kind in (Bookmark, Bookmark | None):
-                return self.places[text or "0/0"]
+                return self.positions[text or "0/0"]
             case _ if kind is bool:
                 return text == "yes"
             case _ if kind is int:
@@ -120,9 +122,9 @@ class Entries:
             case Bookmark() | bytes():
                 return self.found(value)
             case Base():
-                return f"{self.found(value.place)}{self.show(value.members)}"
-            case Piece():
-                return self.found(value.place)
+                return f"{self.found(value.position)}{self.show(value.members)}"
+            case Chunk():
+                return self.found(value.position)
             case Member():
                 return name_of(value)
             case Members():
@@ -162,13 +164,13 @@ def _encoded(text: str) -> list[tuple[str, bytes]]:
     members = encode_members(members_of(found["members"])) if found["members"] else b""
     made: list[tuple[str, bytes]] = []
     for number in range(count):
-        piece = name if number == count - 1 else f"{name}.{number}"
-        content = piece.encode().ljust(PIECE_BYTES - _HEAD_BYTES)
+        chunk = name if number == count - 1 else f"{name}.{number}"
+        content = chunk.encode().ljust(CHUNK_BYTES - _HEAD_BYTES)
         header = Header(
-            Kind.MEMBERS if members else Kind.WRITE, piece == name, int(found["epoch"]), int(found["sequence"]),
+            Kind.MEMBERS if members else Kind.WRITE, chunk == name, int(found["epoch"]), int(found["sequence"]),
             number, int(found["sequence"]), len(content), 1, members,
         )  # fmt: skip
-        made.append((piece, encode(header, Pages([1], [content]))))
+        made.append((chunk, encode(header, Pages([1], [content]))))
     return made
 
 

@@ -19,7 +19,7 @@ from raylite.policies.errors import NotPrimary
 Core = follower.FollowerLog | replica.ReplicaLog | primary.PrimaryCore
 Effect = follower.Effect | replica.Effect | primary.Effect
 GIVEN = {
-    "at": "0/0", "confirmed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
+    "at": "0/0", "committed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
     "jitter": "0", "window": "800", "append": "800", "inflight": "800", "ahead": "0",
     "wrote": "no", "mark": "0/0", "until": "5", "since": "no", "recovered": "no", "on_demand": "no",
 }  # fmt: skip
@@ -28,16 +28,16 @@ GIVEN = {
 def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now: float) -> Core:
     """A core as it starts now, at a place of the log."""
     given = {**GIVEN, **options}
-    at, confirmed, epoch = (
-        entries.places[given["at"]],
-        entries.places[given["confirmed"]],
+    at, committed, epoch = (
+        entries.positions[given["at"]],
+        entries.positions[given["committed"]],
         int(given["epoch"]),
     )
     members = members_of(given["members"])
     match kind:
         case "follower":
             founded = None if given["members"] == "none" else members
-            held = HeldLog(LogIndex(origin(DATABASE), founded, entries.path(given["at"])), confirmed)
+            held = HeldLog(LogIndex(origin(DATABASE), founded, entries.path(given["at"])), committed)
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
             recovered = given["recovered"] == "yes"
             return follower.FollowerLog(
@@ -58,7 +58,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
                 on_demand=given["on_demand"] == "yes",
             )
             if kind == "leader":
-                adopted = Adopted(epoch, at, confirmed, members.current[0], members, (), 0)
+                adopted = Adopted(epoch, at, committed, members.current[0], members, (), 0)
                 reign.takeover.epoch, reign.takeover.adopted = epoch, adopted
                 reign.begin(adopted, now)
             return reign
@@ -97,7 +97,7 @@ def _of_relay(
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
             window = core.leader.window
-            return core.committed(entries.make(window.place(window.end), words), now)
+            return core.replicate(entries.make(window.position(window.end), words), now)
         case _:
             raise ValueError(f"no leader to {verb}")
 
@@ -113,8 +113,8 @@ def _of_queries(
     match verb, words:
         case "replayed", []:
             return core.replayed()
-        case "admit", places:
-            queries_of(core).admit(entries.places[places[0]] if places else None, now)
+        case "admit", positions:
+            queries_of(core).admit(entries.positions[positions[0]] if positions else None, now)
         case "dismissed", []:
             queries_of(core).dismissed()
         case "begin_write", []:
@@ -122,7 +122,7 @@ def _of_queries(
             if refusal:
                 raise refusal
         case "finished", [token]:
-            mark, deadline = entries.places[given["mark"]], now + float(given["until"])
+            mark, deadline = entries.positions[given["mark"]], now + float(given["until"])
             since = now if given["since"] == "yes" else None
             queries_of(core)
             return core.finished(Waiting(token, mark, given["wrote"] == "yes", deadline, since), now)
@@ -135,7 +135,7 @@ def _of_queries(
 
 def queries_of(core: primary.PrimaryCore) -> Queries:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
-    if core.queries is None or core.phase in (primary.Phase.CONFIRMING, primary.Phase.REPLAYING):
+    if core.queries is None or core.phase in (primary.Phase.COMMITTING, primary.Phase.REPLAYING):
         raise NotPrimary(core.name, core.epoch)
     return core.queries
 
@@ -158,7 +158,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
     match core:
         case follower.FollowerLog():
             begins = f"{show(core.index.base)}.." if core.index.base.sequence else ""
-            log = f"log {begins}{show(core.index.pieces) or ('' if begins else '0/0')} confirmed {show(core.confirmed)}"
+            log = f"log {begins}{show(core.index.chunks) or ('' if begins else '0/0')} confirmed {show(core.committed)}"
             lease = f"lease {core.lease_seconds(now):g}{', gave up' if core.gave_up else ''}"
             return f"{log} promised {core.promised} {lease}"
         case replica.ReplicaLog():
@@ -168,11 +168,11 @@ def state(core: Core, entries: Entries, now: float) -> str:
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
         case primary.PrimaryCore(leader=lead):
             assert lead is not None
-            window = f"{show(lead.window.start)}..{show(lead.window.place(lead.window.end))}"
+            window = f"{show(lead.window.start)}..{show(lead.window.position(lead.window.end))}"
             peers = [f"{peer_name(core, one.id)} {one.state.name} {one.acked}" for one in lead.peers.values()]
             answers = "may answer" if lead.may_answer(now) else "may not answer"
             quorum = "a quorum" if lead.voters.has_quorum(now) else "no quorum"
             return (
-                f"{core.phase.name} confirmed {show(lead.confirmed)} window {window}, "
+                f"{core.phase.name} confirmed {show(lead.committed)} window {window}, "
                 f"{', '.join(peers)}, {answers}, {quorum}"
             )

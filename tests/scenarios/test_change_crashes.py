@@ -17,8 +17,8 @@ from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.log_model import opened
 
 from raylite.actors.core import follower
-from raylite.actors.core.leader import Confirmed
-from raylite.actors.core.log_effects import Store, StoreFounded
+from raylite.actors.core.leader import Committed
+from raylite.actors.core.log_effects import Store, StoreBootstrap
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import Record, StoreJoined
@@ -67,7 +67,7 @@ class Stored(World):
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
         """What a follower stores is synced before its answer leaves."""
-        self.told += [one.place for one in effects if isinstance(one, Confirmed)]
+        self.told += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
             changes = [one for one in effects if not isinstance(one, follower.Reply | follower.Load)]
             store(self.journals[name], changes)
@@ -95,7 +95,7 @@ def founded() -> dict[str, Disk]:
     for name, disk in disks.items():
         journal = opened(disk)
         joined = Record(DATABASE, StoreJoined(member_of(name).incarnation))
-        base = [Record(DATABASE, StoreFounded(members_of(OLD)))] if name in OLD else []
+        base = [Record(DATABASE, StoreBootstrap(members_of(OLD)))] if name in OLD else []
         journal.write([joined, *base])
         journal.sync()
         journal.close()
@@ -114,7 +114,7 @@ def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
     assert reign.leader is not None, "nobody takes over"
     window = reign.leader.window
     world.play("\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in reign.contacts))
-    world.play(f"*->*\nq propose {reign.epoch}/{window.place(window.end).sequence + 1}z\n*->*")
+    world.play(f"*->*\nq propose {reign.epoch}/{window.position(window.end).sequence + 1}z\n*->*")
     return world
 
 
@@ -125,11 +125,11 @@ def check(disks: dict[str, Disk], before: Stored) -> None:
     reign = world.cores["q"]
     assert isinstance(reign, PrimaryCore)
     assert reign.leader is not None
-    last = next(name for name in world.entries.places if name.endswith("z"))
-    log = [piece.place for piece in world.entries.path(last)]
+    last = next(name for name in world.entries.positions if name.endswith("z"))
+    log = [chunk.position for chunk in world.entries.path(last)]
     assert set(before.told) <= set(log), "a confirmed entry is gone"
     assert world.told[-1] == log[-1], "the next primary confirms nothing"
-    named = [piece.members for piece in world.entries.path(last) if piece.members]
+    named = [chunk.members for chunk in world.entries.path(last) if chunk.members]
     assert reign.leader.members == (named[-1] if named else members_of(OLD))
 
 
@@ -137,7 +137,7 @@ def test_a_change_of_members_survives_the_loss_of_all_power_at_every_write() -> 
     whole = founded()
     before = Stored(whole)
     before.play(CHANGE)
-    assert before.entries.places["1/6"] in before.told
+    assert before.entries.positions["1/6"] in before.told
     reign = before.cores["p"]
     assert isinstance(reign, PrimaryCore)
     assert reign.leader is not None

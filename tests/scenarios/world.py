@@ -26,7 +26,7 @@ class Sent(msgspec.Struct, frozen=True):
 
     sender: str
     receiver: str
-    message: m.RelayMessage
+    message: m.ReplicationMessage
     about: str = ""
 
 
@@ -54,7 +54,7 @@ class World:
             case "wait", [seconds]:
                 self.now += float(seconds)
             case "log", [after, *texts]:
-                self.entries.make(self.entries.places[after], texts)
+                self.entries.make(self.entries.positions[after], texts)
             case "show", names:
                 states = [seats.state(self.cores[one], self.entries, self.now) for one in names]
                 self._lines += [f"{one}: {text}" for one, text in zip(names, states, strict=True)]
@@ -100,7 +100,7 @@ class World:
         self._sent = [sent for sent in self._sent if sent not in lost]
         self._informed.discard((one, other))
 
-    def _send(self, sender: str, receiver: str, message: m.RelayMessage, about: str = "") -> None:
+    def _send(self, sender: str, receiver: str, message: m.ReplicationMessage, about: str = "") -> None:
         suffix = f" for={about}" if about else ""
         self._lines.append(f"{sender}->{receiver} {self.entries.show(message)}{suffix}")
         if receiver in self.cores:
@@ -119,7 +119,7 @@ class World:
                 self._carry_out(sent.receiver, core.diverged(message))
             case primary.PrimaryCore() if isinstance(message, m.Follow):
                 self._informed.discard((sent.receiver, sent.sender))
-                self._carry_out(sent.receiver, core.follow(sent.sender, message.confirmed, self.now))
+                self._carry_out(sent.receiver, core.follow(sent.sender, message.committed, self.now))
             case primary.PrimaryCore() if isinstance(message, m.FromFollower):
                 self._carry_out(sent.receiver, self._answered(core, sent, message))
             case _:
@@ -130,8 +130,8 @@ class World:
     ) -> Sequence[primary.Effect]:
         if not sent.about:
             return core.received(seats.peer_id(core, sent.sender), message, self.now)
-        pieces = describe_all(message.after, message.pieces) if isinstance(message, m.Pieces) else []
-        return core.fetched(seats.peer_id(core, sent.about), message, pieces, self.now)
+        chunks = describe_all(message.after, message.chunks) if isinstance(message, m.Chunks) else []
+        return core.fetched(seats.peer_id(core, sent.about), message, chunks, self.now)
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
         for effect in effects:
@@ -139,19 +139,19 @@ class World:
                 case follower.Reply(to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
                 case follower.Load(to=Sent() as to):
-                    data = [self.entries.encoded(self.entries.show(piece)) for piece in effect.pieces]
-                    answer = m.Pieces(DATABASE, effect.after, data, effect.tail, effect.confirmed)
+                    data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
+                    answer = m.Chunks(DATABASE, effect.after, data, effect.tail, effect.committed)
                     self._send(name, to.sender, answer, to.about)
                 case replica.Answer():
                     self._send(name, asker, effect.message)
                 case Ask():
                     self._send(name, name_of(effect.member), effect.message)
                 case Ship() | Forward() | Fetch() | Rebase() | leader.Diverge():
-                    self._relay(name, effect)
+                    self._replicator(name, effect)
                 case _:
                     self._lines.append(f"{name}: {self.entries.show(effect)}")
 
-    def _relay(self, name: str, effect: Ship | Forward | Fetch | Rebase | leader.Diverge) -> None:
+    def _replicator(self, name: str, effect: Ship | Forward | Fetch | Rebase | leader.Diverge) -> None:
         core = self.cores[name]
         assert isinstance(core, primary.PrimaryCore)
         assert core.leader is not None
@@ -167,10 +167,10 @@ class World:
             case leader.Diverge():
                 self._send(name, to, m.Diverged(DATABASE, core.epoch))
             case Forward():
-                self._send(name, to, self._append(core, to, effect, effect.pieces))
+                self._send(name, to, self._append(core, to, effect, effect.chunks))
             case Ship():
-                pieces = core.leader.window.run(effect.first, effect.end)
-                data = [self.entries.encoded(self.entries.show(piece)) for piece in pieces]
+                chunks = core.leader.window.run(effect.first, effect.end)
+                data = [self.entries.encoded(self.entries.show(chunk)) for chunk in chunks]
                 self._send(name, to, self._append(core, to, effect, data))
 
     def _append(
@@ -178,7 +178,7 @@ class World:
         core: primary.PrimaryCore,
         to: str,
         effect: Ship | Forward,
-        pieces: Sequence[bytes],
+        chunks: Sequence[bytes],
     ) -> m.Append:
         assert core.leader is not None
         member = core.leader.peers[effect.peer].member
@@ -188,5 +188,5 @@ class World:
             epochs = core.history.epochs
         return m.Append(
             DATABASE, member.incarnation if member else "", effect.number, core.epoch, core.directory,
-            effect.previous, list(pieces), effect.place, effect.confirmed, 0, epochs,
+            effect.previous, list(chunks), effect.position, effect.committed, 0, epochs,
         )  # fmt: skip

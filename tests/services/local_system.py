@@ -137,7 +137,7 @@ class LocalSystem:
             tuple(Member(f"follower:{i}", one.incarnation) for i, one in named if isinstance(one, m.Joined))
         )
         for one in members.current:
-            await self.ask(one.follower, m.Found(database_id, one.incarnation, members, base(members)))
+            await self.ask(one.follower, m.Bootstrap(database_id, one.incarnation, members, base(members)))
         return members
 
     async def start_another(

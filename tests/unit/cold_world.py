@@ -20,7 +20,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.core.entry_writer import EntryWriter, Made, Span
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
@@ -123,9 +123,9 @@ class MemoryStore:
 class Entry(msgspec.Struct, frozen=True):
     """An entry: its place, time, pieces, and what the database is after it, byte for byte."""
 
-    place: Bookmark
+    position: Bookmark
     time_us: int
-    pieces: tuple[bytes, ...]
+    chunks: tuple[bytes, ...]
     image: bytes
 
 
@@ -194,12 +194,12 @@ class Log:
         self.time_us += 1_000_000
         return self._add([self.writer.members(members)])
 
-    def pieces(self, first: int = 0, end: int | None = None) -> list[bytes]:
-        return [piece for entry in self.entries[first:end] for piece in entry.pieces]
+    def chunks(self, first: int = 0, end: int | None = None) -> list[bytes]:
+        return [chunk for entry in self.entries[first:end] for chunk in entry.chunks]
 
-    def place(self, count: int) -> Bookmark:
+    def position(self, count: int) -> Bookmark:
         """Where the first `count` entries end."""
-        return self.entries[count - 1].place if count else self.start
+        return self.entries[count - 1].position if count else self.start
 
     def close(self) -> None:
         self.reader.close()
@@ -211,16 +211,16 @@ class Log:
         self._add(list(made))
         return apsw.SQLITE_OK
 
-    def _add(self, made: Sequence[Made]) -> Entry:
-        pieces = tuple(_bytes(one.source) for one in made)
-        for one in pieces:
+    def _add(self, made: Sequence[NewChunk]) -> Entry:
+        chunks = tuple(_bytes(one.source) for one in made)
+        for one in chunks:
             header, pages = decode_pages(one)
             image = bytearray(self.image.ljust(header.database_pages * PAGE_SIZE, b"\0"))
             for number, content in zip(pages.numbers, pages.contents, strict=True):
                 image[(number - 1) * PAGE_SIZE : number * PAGE_SIZE] = content
             if header.database_pages:
                 self.image = bytes(image[: header.database_pages * PAGE_SIZE])
-        self.entries.append(Entry(self.end, made[-1].time_us, pieces, self.image))
+        self.entries.append(Entry(self.end, made[-1].time_us, chunks, self.image))
         return self.entries[-1]
 
 
@@ -246,7 +246,7 @@ def upload(archive: Archive, log: Log, cuts: Sequence[int], first: int = 0) -> l
     """Uploads the log's entries in segments that end behind these numbers of entries."""
     names: list[SegmentName] = []
     for cut in cuts:
-        names.append(archive.upload(log.place(first), log.pieces(first, cut)))
+        names.append(archive.upload(log.position(first), log.chunks(first, cut)))
         first = cut
     return names
 
@@ -267,7 +267,7 @@ def snapshot_at(
     """A snapshot of the log's database after `count` entries."""
     entry = log.entries[count - 1]
     pages = len(entry.image) // PAGE_SIZE
-    state = State(log.database_id, entry.place, entry.time_us, pages, epochs=((1, 1),))
+    state = State(log.database_id, entry.position, entry.time_us, pages, epochs=((1, 1),))
     return archive.snapshot(ImagePages(state, entry.image), run or new_run(), damaged)
 
 

@@ -13,13 +13,13 @@ from raylite.actors.core.chunk import Header, Kind, Pages, describe, describe_al
 from raylite.actors.core.log import Part
 from raylite.actors.core.log_effects import (
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base
 from raylite.actors.follower.journal import Journal
@@ -40,32 +40,32 @@ class Held:
     incarnation: str = ""
     members: Members | None = None
     promised: int = 0
-    confirmed: Bookmark | None = None
+    committed: Bookmark | None = None
     base: Bookmark | None = None
-    pieces: list[tuple[Bookmark, bool, bytes]] = field(default_factory=list[tuple[Bookmark, bool, bytes]])
+    chunks: list[tuple[Bookmark, bool, bytes]] = field(default_factory=list[tuple[Bookmark, bool, bytes]])
     gave_up: bool = False
     dropped: bool = False
 
     def end(self, database: str) -> Bookmark:
-        return self.pieces[-1][0] if self.pieces else self.base or origin(database)
+        return self.chunks[-1][0] if self.chunks else self.base or origin(database)
 
     def begin_behind(self, base: Base) -> None:
         """What follows the base stays, if it is there."""
-        places = [place for place, _, _ in self.pieces]
-        self.pieces = self.pieces[places.index(base.place) + 1 :] if base.place in places else []
-        self.base, self.members = base.place, base.members
-        assert self.confirmed is not None
-        self.confirmed = max(self.confirmed, base.place, key=lambda place: place.sequence)
+        positions = [position for position, _, _ in self.chunks]
+        self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
+        self.base, self.members = base.position, base.members
+        assert self.committed is not None
+        self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 
     def copy(self) -> Held:
         """One that may change by itself; what it consists of never changes."""
-        return replace(self, pieces=list(self.pieces))
+        return replace(self, chunks=list(self.chunks))
 
     def trimmed(self) -> Held:
         """Without the pieces of an entry that is not complete."""
         kept = self.copy()
-        while kept.pieces and not kept.pieces[-1][1]:
-            kept.pieces.pop()
+        while kept.chunks and not kept.chunks[-1][1]:
+            kept.chunks.pop()
         return kept
 
 
@@ -78,26 +78,26 @@ def apply(state: State, record: Record) -> None:
     match record.change:
         case StoreJoined(incarnation):
             start = origin(record.database)
-            state[record.database] = Held(incarnation, confirmed=start, base=start)
-        case StoreFounded(members):
+            state[record.database] = Held(incarnation, committed=start, base=start)
+        case StoreBootstrap(members):
             held.members = members
         case StorePromise(epoch):
             held.promised = epoch
-        case StorePiece(piece, encoded):
-            held.pieces.append((piece.place, piece.last, encoded))
-        case StoreCut(place):
-            while held.end(record.database) != place:
-                held.pieces.pop()
-        case StoreConfirmed(confirmed):
-            held.confirmed = confirmed
+        case StoreChunk(chunk, encoded):
+            held.chunks.append((chunk.position, chunk.last, encoded))
+        case StoreTruncate(position):
+            while held.end(record.database) != position:
+                held.chunks.pop()
+        case StoreCommitted(committed):
+            held.committed = committed
         case StoreBase(base):
             held.begin_behind(base)
         case StoreGaveUp():
-            held.gave_up, held.pieces, held.members = True, [], None
-            held.confirmed = held.base = origin(record.database)
+            held.gave_up, held.chunks, held.members = True, [], None
+            held.committed = held.base = origin(record.database)
         case StoreDropped():
             start = origin(record.database)
-            state[record.database] = Held(held.incarnation, confirmed=start, base=start, dropped=True)
+            state[record.database] = Held(held.incarnation, committed=start, base=start, dropped=True)
 
 
 def copied(state: State) -> State:
@@ -117,19 +117,21 @@ def observe(journal: Journal) -> State:
         log = one.held
         older = [data for part in log.older for data in _read(journal, database, part)]
         contents = older + journal.read_many(log.index.locations)
-        pieces = [
-            (piece.place, piece.last, data)
-            for piece, data in zip(describe_all(log.base, contents), contents, strict=True)
+        chunks = [
+            (chunk.position, chunk.last, data)
+            for chunk, data in zip(describe_all(log.base, contents), contents, strict=True)
         ]
         assert one.database == database
-        assert [place for place, _, _ in pieces[len(older) :]] == [piece.place for piece in log.index.pieces]
+        assert [position for position, _, _ in chunks[len(older) :]] == [
+            chunk.position for chunk in log.index.chunks
+        ]
         found[database] = Held(
             one.incarnation,
             start.members if (start := log.start) else None,
             one.promised,
-            log.confirmed,
+            log.committed,
             log.base,
-            pieces,
+            chunks,
             one.gave_up,
             one.dropped,
         )
@@ -138,33 +140,33 @@ def observe(journal: Journal) -> State:
 
 def _read(journal: Journal, database: str, part: Part) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
-    place, found = part.start.place, list[bytes]()
-    while place != part.end:
-        more = journal.read_older(database, part, place, 3000)
+    position, found = part.start.position, list[bytes]()
+    while position != part.end:
+        more = journal.read_older(database, part, position, 3000)
         assert more
         found += more
-        place = describe_all(place, more)[-1].place
+        position = describe_all(position, more)[-1].position
     return found
 
 
-def make_piece(end: Bookmark, *, epoch: int, sequence: int, number: int, last: bool, size: int) -> StorePiece:
+def make_chunk(end: Bookmark, *, epoch: int, sequence: int, number: int, last: bool, size: int) -> StoreChunk:
     """A piece behind `end`; its one page has `size` bytes that depend on its place."""
     page = Random(f"{end}{epoch}{number}").randbytes(size)
     header = Header(Kind.WRITE, last, epoch, sequence, number, 0, size, 1)
     encoded = encode(header, Pages((1,), (page,)))
-    return StorePiece(describe(end, encoded), encoded)
+    return StoreChunk(describe(end, encoded), encoded)
 
 
-def entry(database: str, end: Bookmark, *, epoch: int = 1, pieces: int = 1, size: int = 512) -> list[Record]:
+def entry(database: str, end: Bookmark, *, epoch: int = 1, chunks: int = 1, size: int = 512) -> list[Record]:
     """A whole entry behind `end`."""
     made: list[Record] = []
     sequence = end.sequence + 1
-    for number in range(pieces):
-        stored = make_piece(
-            end, epoch=epoch, sequence=sequence, number=number, last=number == pieces - 1, size=size
+    for number in range(chunks):
+        stored = make_chunk(
+            end, epoch=epoch, sequence=sequence, number=number, last=number == chunks - 1, size=size
         )
         made.append(Record(database, stored))
-        end = stored.piece.place
+        end = stored.chunk.position
     return made
 
 
@@ -174,19 +176,19 @@ def entries(database: str, count: int, *, end: Bookmark | None = None, size: int
     end = end or origin(database)
     for _ in range(count):
         made += entry(database, end, size=size)
-        end = place_of(made[-1])
+        end = position_of(made[-1])
     return made
 
 
-def piece_of(record: Record) -> StorePiece:
+def chunk_of(record: Record) -> StoreChunk:
     """The piece that this record stores."""
-    assert isinstance(record.change, StorePiece)
+    assert isinstance(record.change, StoreChunk)
     return record.change
 
 
-def place_of(record: Record) -> Bookmark:
+def position_of(record: Record) -> Bookmark:
     """The place of the piece in this record."""
-    return piece_of(record).piece.place
+    return chunk_of(record).chunk.position
 
 
 def begin(database: str) -> list[Record]:
@@ -194,7 +196,7 @@ def begin(database: str) -> list[Record]:
     members = Members((Member("follower:1", f"incarnation of {database}"),))
     return [
         Record(database, StoreJoined(f"incarnation of {database}")),
-        Record(database, StoreFounded(members)),
+        Record(database, StoreBootstrap(members)),
         Record(database, StorePromise(1)),
     ]
 
@@ -226,7 +228,7 @@ class Writer:
             return begin(database)[1:2]
         choice = self._random.random()
         if choice < 0.6:
-            return [Record(database, self._piece(database, held))]
+            return [Record(database, self._chunk(database, held))]
         if choice < 0.8:
             return [Record(database, change) for change in self._confirm(database, held)]
         if choice < 0.87:
@@ -237,44 +239,50 @@ class Writer:
             return [Record(database, change) for change in self._cut(database, held)]
         return [Record(database, StoreGaveUp() if choice < 0.99 else StoreDropped())]
 
-    def _piece(self, database: str, held: Held) -> StorePiece:
+    def _chunk(self, database: str, held: Held) -> StoreChunk:
         end = held.end(database)
         last = self._random.random() < 0.7
         size = self._random.choice((512, 1024, 4096))
-        if held.pieces and not held.pieces[-1][1]:
-            whole = [piece[1] for piece in held.pieces]
+        if held.chunks and not held.chunks[-1][1]:
+            whole = [chunk[1] for chunk in held.chunks]
             number = len(whole) - max((index + 1 for index, done in enumerate(whole) if done), default=0)
-            return make_piece(
+            return make_chunk(
                 end, epoch=end.epoch, sequence=end.sequence, number=number, last=last, size=size
             )
         epoch = max(held.promised, end.epoch)
-        return make_piece(end, epoch=epoch, sequence=end.sequence + 1, number=0, last=last, size=size)
+        return make_chunk(end, epoch=epoch, sequence=end.sequence + 1, number=0, last=last, size=size)
 
     def _confirm(self, database: str, held: Held) -> list[Change]:
-        assert held.confirmed is not None
-        above = [place for place, last, _ in held.pieces if last and place.sequence > held.confirmed.sequence]
-        return [StoreConfirmed(self._random.choice(above))] if above else []
+        assert held.committed is not None
+        above = [
+            position
+            for position, last, _ in held.chunks
+            if last and position.sequence > held.committed.sequence
+        ]
+        return [StoreCommitted(self._random.choice(above))] if above else []
 
     def _base(self, held: Held) -> list[Change]:
         """Behind a confirmed entry of the log, or now and then behind one that it never had."""
-        assert held.confirmed is not None
+        assert held.committed is not None
         if held.members is None:
             return []
         whole = [
-            place for place, last, _ in held.pieces if last and place.sequence <= held.confirmed.sequence
+            position
+            for position, last, _ in held.chunks
+            if last and position.sequence <= held.committed.sequence
         ]
         if self._random.random() < 0.15:
-            sequence = held.confirmed.sequence + self._random.randint(1, 20)
+            sequence = held.committed.sequence + self._random.randint(1, 20)
             digest = self._random.randbytes(12)
-            place = Bookmark(held.confirmed.epoch, sequence, held.confirmed.history, digest)
-            return [StoreBase(Base(place, held.members, ((1, 1),), 5))]
+            position = Bookmark(held.committed.epoch, sequence, held.committed.history, digest)
+            return [StoreBase(Base(position, held.members, ((1, 1),), 5))]
         return [StoreBase(Base(self._random.choice(whole), held.members))] if whole else []
 
     def _cut(self, database: str, held: Held) -> list[Change]:
-        assert held.confirmed is not None
-        places = [held.base or origin(database), *(place for place, _, _ in held.pieces)]
-        cuttable = places[places.index(held.confirmed) : -1]
-        return [StoreCut(self._random.choice(cuttable))] if cuttable else []
+        assert held.committed is not None
+        positions = [held.base or origin(database), *(position for position, _, _ in held.chunks)]
+        cuttable = positions[positions.index(held.committed) : -1]
+        return [StoreTruncate(self._random.choice(cuttable))] if cuttable else []
 
 
 def opened(disk: Disk, *, segment_bytes: int = 24 << 10) -> Journal:

@@ -14,10 +14,10 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
@@ -45,8 +45,8 @@ class Step(msgspec.Struct, frozen=True):
     """append: the pieces; publish, cut: the place; checkpoint; arm: from here on stores are numbered."""
 
     op: str
-    place: Bookmark | None = None
-    pieces: Sequence[Piece] = ()
+    position: Bookmark | None = None
+    chunks: Sequence[Chunk] = ()
     encoded: Sequence[bytes] = ()
 
 
@@ -101,26 +101,26 @@ def race(connection: Connection, last: int) -> int:
     return snapshots
 
 
-def race_near(place: Path, database_id: str, places: int) -> None:
-    """As `race`, through `NearCopy`, until it has read at so many places of the log.
+def race_near(position: Path, database_id: str, positions: int) -> None:
+    """As `race`, through `InProcessReplica`, until it has read at so many places of the log.
 
     Row k is written by entry k, so each read must lie between two marks.
     """
     newest = Query(database_id, Mode.RUN, (Statement("SELECT max(k) FROM t"),), "", 1.0)
     copy, seen = None, None
     deadline = boottime() + 60
-    while places:
+    while positions:
         if boottime() > deadline:
-            raise OSError(f"{places} places are left, the last read was at {seen}")
+            raise OSError(f"{positions} places are left, the last read was at {seen}")
         if copy is None or not copy.lives:
-            copy = NearCopy.find(place)
+            copy = InProcessReplica.find(position)
         found = copy.read(newest, seen, 1.0) if copy else None
         if found is None:
             continue
         row, mark = int(str(found[0].results[0].rows[0][0])), found[1]
         if not (seen.sequence if seen else 0) <= row <= mark.sequence:
             raise OSError(f"after {seen} came row {row} at {mark}")
-        places -= mark != seen
+        positions -= mark != seen
         seen = mark
 
 
@@ -175,13 +175,13 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
     for step in scenario.steps:
         match step:
             case Step(op="append"):
-                file.append(step.pieces, step.encoded)
-            case Step(op="publish", place=Bookmark() as place):
-                counter.say(said, f"publishing {place}\n")
-                file.publish(place)
-                counter.say(said, f"published {place}\n")
-            case Step(op="cut", place=Bookmark() as place):
-                file.cut(place)
+                file.append(step.chunks, step.encoded)
+            case Step(op="publish", position=Bookmark() as position):
+                counter.say(said, f"publishing {position}\n")
+                file.publish(position)
+                counter.say(said, f"published {position}\n")
+            case Step(op="cut", position=Bookmark() as position):
+                file.cut(position)
             case Step(op="checkpoint"):
                 file.checkpoint()
             case Step(op="arm"):

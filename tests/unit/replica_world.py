@@ -14,7 +14,7 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.chunk import Header, Kind, Pages, Piece, describe, encode
+from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, describe, encode
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -34,29 +34,29 @@ EXAMPLES = int(os.environ.get("RAYLITE_EXAMPLES", "1"))
 class Entry(msgspec.Struct, frozen=True):
     """state: what a reader sees once it is published."""
 
-    pieces: Sequence[Piece]
+    chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
     state: str
 
     @property
-    def place(self) -> Bookmark:
-        return self.pieces[-1].place
+    def position(self) -> Bookmark:
+        return self.chunks[-1].position
 
 
-def cut_into_pieces(
+def cut_into_chunks(
     previous: Bookmark,
     pages: Sequence[tuple[int, bytes]],
     *,
     epoch: int,
     database_pages: int,
-    per_piece: int,
+    per_chunk: int,
     kind: Kind = Kind.WRITE,
     state: str = "",
     inside: bool = False,
 ) -> Entry:
     """The entry with these pages; inside: its pieces go on with an entry of which `previous` is a part."""
-    parts = [pages[at : at + per_piece] for at in range(0, len(pages), per_piece)] or [pages]
-    pieces: list[Piece] = []
+    parts = [pages[at : at + per_chunk] for at in range(0, len(pages), per_chunk)] or [pages]
+    chunks: list[Chunk] = []
     encoded: list[bytes] = []
     sequence = previous.sequence + (not inside)
     for number, part in enumerate(parts):
@@ -64,16 +64,16 @@ def cut_into_pieces(
         last = number == len(parts) - 1
         header = Header(kind, last, epoch, sequence, number, 0, size, database_pages)
         encoded.append(encode(header, Pages([page for page, _ in part], [data for _, data in part])))
-        pieces.append(describe(previous, encoded[-1]))
-        previous = pieces[-1].place
-    return Entry(pieces, encoded, state)
+        chunks.append(describe(previous, encoded[-1]))
+        previous = chunks[-1].position
+    return Entry(chunks, encoded, state)
 
 
 def doomed(previous: Bookmark, pages: int, *, inside: bool = False) -> Entry:
     """An entry that is never confirmed, full of what would spoil any database."""
     noise = Random(pages)
     content = [(number, noise.randbytes(PAGE_SIZE)) for number in range(1, pages + 1)]
-    return cut_into_pieces(previous, content, epoch=9, database_pages=pages, per_piece=3, inside=inside)
+    return cut_into_chunks(previous, content, epoch=9, database_pages=pages, per_chunk=3, inside=inside)
 
 
 class Primary:
@@ -84,7 +84,7 @@ class Primary:
         self.path = directory / "primary.db"
         self.path.write_bytes(EMPTY)
         self.epoch = epoch
-        self.per_piece = 4
+        self.per_chunk = 4
         self.keeps_states = True
         self.connection = connect(str(self.path), apsw.SQLITE_OPEN_READWRITE)
         self.connection.execute("PRAGMA wal_autocheckpoint=0; PRAGMA synchronous=OFF")
@@ -107,11 +107,11 @@ class Primary:
 
     @property
     def tail(self) -> Bookmark:
-        return self.entries[-1].place if self.entries else origin(DATABASE)
+        return self.entries[-1].position if self.entries else origin(DATABASE)
 
-    def state(self, place: Bookmark) -> str:
+    def state(self, position: Bookmark) -> str:
         for entry in self.entries:
-            if entry.place.digest == place.digest:
+            if entry.position.digest == position.digest:
                 return entry.state
         return self.origin_state
 
@@ -123,8 +123,8 @@ class Primary:
     def empty(self) -> Entry:
         """An entry without pages, as a new reign begins with."""
         state = self.state(self.tail)
-        entry = cut_into_pieces(
-            self.tail, [], epoch=self.epoch, database_pages=0, per_piece=1, kind=Kind.EMPTY, state=state
+        entry = cut_into_chunks(
+            self.tail, [], epoch=self.epoch, database_pages=0, per_chunk=1, kind=Kind.EMPTY, state=state
         )
         self.entries.append(entry)
         return entry
@@ -142,12 +142,12 @@ class Primary:
         commit = self.reader.commit(frames)
         self.commits.append(commit)
         pages = [(page, self.reader.read(frame)) for page, frame in commit.pages]
-        entry = cut_into_pieces(
+        entry = cut_into_chunks(
             self.tail,
             pages,
             epoch=self.epoch,
             database_pages=commit.database_pages,
-            per_piece=self.per_piece,
+            per_chunk=self.per_chunk,
         )
         state = _state_elsewhere(self.path) if self.keeps_states else ""
         self.entries.append(msgspec.structs.replace(entry, state=state))
@@ -217,12 +217,12 @@ class Copy:
 
     def append(self, *entries: Entry) -> None:
         for entry in entries:
-            self.file.append(entry.pieces, entry.encoded)
+            self.file.append(entry.chunks, entry.encoded)
 
     def apply(self, *entries: Entry) -> None:
         for entry in entries:
             self.append(entry)
-            self.file.publish(entry.place)
+            self.file.publish(entry.position)
 
     def near(self, name: str = "idle") -> Connection:
         """A reader of this process."""

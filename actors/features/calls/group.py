@@ -74,7 +74,7 @@ class CallGroup:
     def run(self) -> None:
         """Run as many calls as fit into `SLOW_SECONDS`, and commit them."""
         request: WriteRequest | None = self.requests[0]
-        evict_at, room_bytes = math.inf, limits.TOGETHER_BYTES
+        evict_at, room_bytes = math.inf, limits.GROUP_COMMIT_BYTES
         try:
             while request is not None:
                 room_bytes -= self._run_call(request, evict_at, room_bytes)

@@ -78,7 +78,7 @@ class CataloguePrimary(Primary):
     @property
     def members(self) -> Members:
         """The catalogue's members, as far as they are known."""
-        return self.relay.core.members if self.relay else self.config.members
+        return self.replicator.core.members if self.replicator else self.config.members
 
     def time_us(self) -> int:
         """Return the time by the clocks of most followers, as Unix time in microseconds."""

@@ -309,7 +309,7 @@ class Enlistment:
         everyone, base = entry.members.current, base_of(entry, entry.members)
         left = {
             asyncio.create_task(
-                self._found(one, m.Found(entry.database_id, one.incarnation, entry.members, base))
+                self._found(one, m.Bootstrap(entry.database_id, one.incarnation, entry.members, base))
             )
             for one in everyone
         }
@@ -334,9 +334,9 @@ class Enlistment:
         if self._founded.get(entry.database_id, None) != entry.members:
             await self.found(entry)
 
-    async def _found(self, member: Member, message: m.Found) -> Member | None:
+    async def _found(self, member: Member, message: m.Bootstrap) -> Member | None:
         with contextlib.suppress(Error):
-            if isinstance(await self._followers.enlist(member.follower, message), m.Founded):
+            if isinstance(await self._followers.enlist(member.follower, message), m.Bootstrapped):
                 return member
         self._founded.put(message.database, None)
         return None
@@ -348,8 +348,8 @@ def base_of(entry: DatabaseEntry, members: Members) -> Base | None:
         return rebuilt_base(entry.rebuilt, members)
     if entry.fork is None:
         return None
-    place = fork_base(entry.database_id, Bookmark.parse(entry.fork.bookmark))
-    return Base(place, members, (), entry.fork.time_us)
+    position = fork_base(entry.database_id, Bookmark.parse(entry.fork.bookmark))
+    return Base(position, members, (), entry.fork.time_us)
 
 
 AskOnce = Callable[[str, Payload], Awaitable[object]]
@@ -367,7 +367,7 @@ class FollowerCalls:
         self._ask, self._dial, self._surveyor, self._own = ask, dial, surveyor, own
         self._dials: dict[str, asyncio.Task[Connection]] = {}
 
-    async def enlist(self, follower: str, message: m.Join | m.Found) -> object:
+    async def enlist(self, follower: str, message: m.Join | m.Bootstrap) -> object:
         """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
         Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.

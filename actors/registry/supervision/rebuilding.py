@@ -183,10 +183,10 @@ class Rebuilding:
         after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
         while True:
             found = await self._ask(follower, m.Read(database_id, incarnation, after, limits.READ_BYTES))
-            if not isinstance(found, m.Pieces) or not found.pieces:
+            if not isinstance(found, m.Chunks) or not found.chunks:
                 return
-            pieces = until_set_back(found.pieces, last_us)
-            segment = await asyncio.to_thread(archive.upload, after, pieces)
+            chunks = until_set_back(found.chunks, last_us)
+            segment = await asyncio.to_thread(archive.upload, after, chunks)
             after, last_us = segment.last, segment.last_us
 
     def _recovery_point_or_problem(self, entry: DatabaseEntry) -> Rebuilt:

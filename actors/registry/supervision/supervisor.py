@@ -31,7 +31,7 @@ AskMember = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 Unchanged = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
 """See `Databases.unchanged`."""
-Found = Callable[[DatabaseEntry], Awaitable[None]]
+Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
 """See `Enlistment.found`."""
 Start = Callable[[str, bool], Awaitable[None]]
 
@@ -55,7 +55,7 @@ class Supervision:
         inspect: Inspect,
         detector: FailureDetector,
         unchanged: Unchanged,
-        found: Found,
+        found: Bootstrap,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self._cluster, self._config_of, self._lease_seconds = cluster, config_of, config.lease_seconds

@@ -18,7 +18,7 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
-from raylite.actors.primary.archiving import Archiving, ConfirmedLog
+from raylite.actors.primary.archiving import Archiving, CommittedLog
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.engine import Engine
@@ -103,7 +103,7 @@ async def says(primary: Primary, text: str) -> None:
     await until(so)
 
 
-def test_what_is_confirmed_comes_to_cold_storage_and_can_be_restored_from_it_alone(tmp_path: Path) -> None:
+def test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alone(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER, b BLOB)")
         bookmarks = [
@@ -217,12 +217,12 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         archiving = archiving_of(primary)
         await archiving.flush(Bookmark.parse(first.bookmark))
-        assert primary.relay is not None
-        assert primary.relay.core.leader is not None
+        assert primary.replicator is not None
+        assert primary.replicator.core.leader is not None
         away = system.cold.rename(tmp_path / "away")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        primary.relay.core.leader.window.added += COLD_WAITING_BYTES + 1
-        archiving.confirmed()
+        primary.replicator.core.leader.window.added += COLD_WAITING_BYTES + 1
+        archiving.committed()
 
         async def is_refused() -> bool:
             return archiving.refusal is not None
@@ -245,27 +245,27 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
     run(tmp_path, case)
 
 
-def test_what_a_follower_holds_and_nobody_has_confirmed_is_not_uploaded(tmp_path: Path) -> None:
+def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        relay = primary.relay
-        assert relay is not None
-        log = ConfirmedLog(relay)
+        replicator = primary.replicator
+        assert replicator is not None
+        log = CommittedLog(replicator)
         start = origin(system.database_id)
-        confirmed = await log.read(start, 1 << 20)
-        assert describe_all(start, confirmed)[-1].place == Bookmark.parse(first.bookmark)
+        committed = await log.read(start, 1 << 20)
+        assert describe_all(start, committed)[-1].position == Bookmark.parse(first.bookmark)
         for index in (2, 3, 4):
             await system.end(f"follower:{index}")
         with pytest.raises((NoQuorum, OutcomeUnknown)):
             await system.query("primary:shop", "INSERT INTO t VALUES (1)", seconds=1.5)
 
         async def two_hold_more() -> bool:
-            found = await relay.read(Bookmark.parse(first.bookmark))
-            return isinstance(found, m.Pieces) and bool(found.pieces)
+            found = await replicator.read(Bookmark.parse(first.bookmark))
+            return isinstance(found, m.Chunks) and bool(found.chunks)
 
         await until(two_hold_more)
         assert await log.read(Bookmark.parse(first.bookmark), 1 << 20) == []
-        assert await log.read(start, 1 << 20) == confirmed
+        assert await log.read(start, 1 << 20) == committed
 
     run(tmp_path, case)
 

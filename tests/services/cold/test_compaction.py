@@ -210,7 +210,7 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
         with pytest.raises(
             Unreachable, match="marker file that identifies raylite's cold storage was not found"
         ):
-            await system.ask_follower(0, m.Trim(system.database_id, member.incarnation, place))
+            await system.ask_follower(0, m.Compact(system.database_id, member.incarnation, place))
         assert (await missing(system, 0)).base.sequence == 0
         follower = system.around.services["follower:0"]
         assert isinstance(follower, Follower)

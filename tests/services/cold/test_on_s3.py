@@ -15,7 +15,7 @@ from raylite.policies import limits
 Case = Callable[[Path], None]
 
 CASES: list[Case] = [
-    test_archiving.test_what_is_confirmed_comes_to_cold_storage_and_can_be_restored_from_it_alone,
+    test_archiving.test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alone,
     test_archiving.test_the_past_is_read_as_it_was_and_cannot_be_written,
     test_archiving.test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_undone,
     test_forks.test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again,

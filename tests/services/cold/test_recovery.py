@@ -118,7 +118,7 @@ class WholeSystem(LocalSystem):
             if isinstance(one, Primary):
                 archiving = archiving_of(one)
                 await until(partial(has_begun, archiving))
-                place = one.relay.core.confirmed if one.relay else None
+                place = one.replicator.core.committed if one.replicator else None
                 assert place is not None
                 await archiving.flush(place)
 
@@ -177,9 +177,9 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
         await old.uploaded()
         for name in ("shop", "stock"):
             lost[name] = await old.write(name, 4)
-        held[REGISTRY_DATABASE] = confirmed_of(old.registry.primary)
+        held[REGISTRY_DATABASE] = committed_of(old.registry.primary)
         await old.create("late")  # so the catalogue's last upload does not name it
-        await archiving_of(old.primary("late")).flush(confirmed_of(old.primary("late")))
+        await archiving_of(old.primary("late")).flush(committed_of(old.primary("late")))
 
     async def live_again() -> None:
         found = await new.registry.recovered()
@@ -206,9 +206,9 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
     asyncio.run(within(new, live_again))
 
 
-def confirmed_of(primary: Primary) -> Bookmark:
-    assert primary.relay is not None
-    place = primary.relay.core.confirmed
+def committed_of(primary: Primary) -> Bookmark:
+    assert primary.replicator is not None
+    place = primary.replicator.core.committed
     assert place is not None
     return place
 

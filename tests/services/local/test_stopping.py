@@ -124,12 +124,12 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     start = origin("shop")
     made = EntryWriter(1, start, 0, lambda: 0).empty()
     made = msgspec.structs.replace(made, source=Span(decode_header(made.source)[0], (), (), bytes))
-    window = SimpleNamespace(first=0, run=lambda *_: [made], piece=lambda _: made, place=lambda _: start)
+    window = SimpleNamespace(first=0, run=lambda *_: [made], chunk=lambda _: made, position=lambda _: start)
 
     async def main():
         tasks = []
         outbox = Outbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
-        outbox.ship(Ship("follower:0", 1, start, 0, 1, made.place, start))
+        outbox.ship(Ship("follower:0", 1, start, 0, 1, made.position, start))
         assert await asyncio.to_thread(pause.reached.wait, 30)
         tasks[0].cancel()
         _, pending = await asyncio.wait(tasks, timeout=0.05)

@@ -85,7 +85,7 @@ def test_two_followers_without_room_hold_nothing_up_and_a_third_ends_writes_at_o
     run(tmp_path, case)
 
 
-def test_a_transaction_that_fills_the_disks_is_confirmed_once_there_is_room(tmp_path: Path) -> None:
+def test_a_transaction_that_fills_the_disks_is_committed_once_there_is_room(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         disks = [await shrink(system, index, LITTLE) for index in range(2)]
         disks.append(await shrink(system, 2, limits.SEGMENT_BYTES))
@@ -227,8 +227,8 @@ def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) ->
         assert isinstance(primary, Primary)
         await copies_agree(primary, replica)
         replica._copy.full = StorageFull("its disk", "no room")  # pyright: ignore[reportPrivateUsage]
-        assert primary.relay is not None
-        primary.relay._diverge(REPLICA)  # pyright: ignore[reportPrivateUsage]
+        assert primary.replicator is not None
+        primary.replicator._diverge(REPLICA)  # pyright: ignore[reportPrivateUsage]
 
         async def ended() -> bool:
             return bool(system.around.crashes)

@@ -116,7 +116,7 @@ def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch:
         return execute(*arguments, **options)
 
     def traced_apply(applier: Applier, changes: Any) -> None:
-        if sum(piece.size for one in changes for piece in getattr(one, "pieces", ())) > 200_000:
+        if sum(chunk.size for one in changes for chunk in getattr(one, "chunks", ())) > 200_000:
             threads.add(threading.get_ident())
         apply(applier, changes)
 

@@ -97,7 +97,7 @@ def test_a_replica_that_comes_late_reads_the_log_from_a_follower(tmp_path: Path)
     run(tmp_path, case)
 
 
-def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_confirmed(
+def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It counted as caught up after the first of many messages, and showed a new session the database's youth."""
@@ -125,7 +125,7 @@ def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_confirm
     run(tmp_path, case)
 
 
-def test_a_transaction_of_many_pieces_arrives_whole(tmp_path: Path) -> None:
+def test_a_transaction_of_many_chunks_arrives_whole(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         primary = system.around.services[PRIMARY]
         assert isinstance(primary, Primary)

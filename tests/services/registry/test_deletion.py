@@ -38,7 +38,7 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
             member = system.members.current[index]
             late: list[m.ToFollower] = [
                 m.Join(system.database_id),
-                m.Found(system.database_id, member.incarnation, system.members),
+                m.Bootstrap(system.database_id, member.incarnation, system.members),
                 m.Promise(system.database_id, member.incarnation, 1, 99, "dir"),
             ]
             for message in late:

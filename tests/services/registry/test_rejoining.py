@@ -47,8 +47,8 @@ async def rejoined(system: LocalSystem, primary: Primary, index: int) -> None:
     before = next(one for one in system.members.current if one.follower == f"follower:{index}")
     async with asyncio.timeout(20):
         while True:
-            assert primary.relay is not None
-            members = primary.relay.core.members
+            assert primary.replicator is not None
+            members = primary.replicator.core.members
             names = [one.follower for one in members.current]
             if before not in members.everyone and not members.following and before.follower in names:
                 system.members = members
@@ -129,7 +129,7 @@ def test_without_a_quorum_nobody_joins_anew(tmp_path: Path) -> None:
         for index in range(3):
             await lose_disk(system, index)
         await asyncio.sleep(1.0)
-        assert primary.relay is not None
-        assert primary.relay.core.members.current == system.members.current
+        assert primary.replicator is not None
+        assert primary.replicator.core.members.current == system.members.current
 
     run(tmp_path, case)

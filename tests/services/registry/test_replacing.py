@@ -52,7 +52,7 @@ def run(directory: Path, case: Case, followers: int = 7) -> None:
 
 
 def members_of(primary: Primary) -> tuple[Member, ...]:
-    members = primary.relay.core.members if primary.relay else Members(())
+    members = primary.replicator.core.members if primary.replicator else Members(())
     return () if members.following else members.current
 
 
@@ -137,8 +137,8 @@ def test_the_next_primary_goes_on_where_a_change_was_cut_off(tmp_path: Path) -> 
         await system.end("follower:4")
 
         async def begun() -> bool:
-            assert primary.relay is not None
-            leader = primary.relay.core.leader
+            assert primary.replicator is not None
+            leader = primary.replicator.core.leader
             return leader is not None and any(
                 one.member is not None and one.member.follower == "follower:5"
                 for one in leader.peers.values()
@@ -187,8 +187,8 @@ def test_without_a_quorum_nobody_is_asked_to_join(
         await until(silent)
         monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.1)
         await asyncio.sleep(1.0)  # enough looks for one to be called gone
-        assert primary.relay is not None
-        leader = primary.relay.core.leader
+        assert primary.replicator is not None
+        leader = primary.replicator.core.leader
         assert leader is not None
         assert {one.member.follower for one in leader.peers.values() if one.member} == names(primary)
 
@@ -282,10 +282,10 @@ def test_a_change_whose_newcomer_has_gone_is_given_up(tmp_path: Path, patient: N
     """The database never slept again."""
 
     async def case(system: LocalSystem, primary: Primary) -> None:
-        assert primary.relay is not None
-        leader = primary.relay.core.leader
+        assert primary.replicator is not None
+        leader = primary.replicator.core.leader
         assert leader is not None
-        primary.relay.replace_member(leader.members.current[4], Member("follower:5", "gone"))
+        primary.replicator.replace_member(leader.members.current[4], Member("follower:5", "gone"))
         assert leader.changes_members
         await system.end("follower:5")
 

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 from tests.simulation.core.disk import Record
-from tests.simulation.core.entries import Made
+from tests.simulation.core.entries import NewChunk
 from tests.simulation.core.history import Kind, Operation
 from tests.simulation.core.requests import Answer
 
-from raylite.actors.core.log_effects import StorePiece
+from raylite.actors.core.log_effects import StoreChunk
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members, majority
 
@@ -32,7 +32,7 @@ class Checker:
     """In an epoch one primary confirms."""
     KEPT = "kept"
     """No follower gives its log up, since no disk is damaged."""
-    CONFIRMED = "confirmed"
+    COMMITTED = "confirmed"
     """Primaries confirm, and followers mark, only what is safe."""
     VISIBLE = "visible"
     """Nothing shows in an answer, on a replica or in a database file before it is safe."""
@@ -53,7 +53,7 @@ class Checker:
 class Entry(msgspec.Struct, frozen=True):
     """An entry that some primary made. write: 0 if it is none."""
 
-    place: Bookmark
+    position: Bookmark
     previous: Bookmark
     members: Members
     write: int
@@ -73,7 +73,7 @@ class Checkers:
         self.operations: list[Operation] = []
         self.latest = 0
         self._voters: dict[Bookmark, set[str]] = {}
-        self._confirmed: dict[int, Bookmark] = {0: start}
+        self._committed: dict[int, Bookmark] = {0: start}
         self._confirmers: dict[int, str] = {}
 
     def violated(self, checker: str, what: str) -> None:
@@ -81,35 +81,35 @@ class Checkers:
         if len(self.violations) < MOST_VIOLATIONS:
             self.violations.append(f"{checker}: {what}")
 
-    def is_safe(self, place: Bookmark) -> bool:
+    def is_safe(self, position: Bookmark) -> bool:
         """Whether this very entry can never be lost any more."""
-        return self.safe.get(place.sequence) == place
+        return self.safe.get(position.sequence) == position
 
     # What primaries make and followers sync
 
-    def made(self, previous: Bookmark, made: Sequence[Made], operation: Operation | None) -> None:
+    def made(self, previous: Bookmark, made: Sequence[NewChunk], operation: Operation | None) -> None:
         """A primary made an entry."""
-        piece = made[-1].piece
+        chunk = made[-1].chunk
         if previous not in self.entries:
             previous = next((one for one in self.entries if one.digest == previous.digest), self.start)
-        members = piece.members or self.entries[previous].members
+        members = chunk.members or self.entries[previous].members
         write, pages = (operation.write, operation.pages) if operation else (0, ())
-        self.entries[piece.place] = Entry(piece.place, previous, members, write, pages)
+        self.entries[chunk.position] = Entry(chunk.position, previous, members, write, pages)
         if write:
-            former = self.written.setdefault(write, piece.place)
+            former = self.written.setdefault(write, chunk.position)
             if not self.is_safe(former):
-                self.written[write] = piece.place
-        if piece.members and not piece.members.following:
-            self._narrow(piece.place)
+                self.written[write] = chunk.position
+        if chunk.members and not chunk.members.following:
+            self._narrow(chunk.position)
 
-    def _narrow(self, place: Bookmark) -> None:
+    def _narrow(self, position: Bookmark) -> None:
         """A change of members ends at this entry, which needs no quorum of the former set any more.
 
         If the entry that began it is safe, every later leader needs a quorum of the new set, so that set alone makes
         safe what lies between the two as well.
         """
-        members, between = self.entries[place].members, list[Bookmark]()
-        one = self.entries[place].previous
+        members, between = self.entries[position].members, list[Bookmark]()
+        one = self.entries[position].previous
         while not self.is_safe(one):
             between.append(one)
             one = self.entries[one].previous
@@ -122,84 +122,88 @@ class Checkers:
         """A follower has these on disk."""
         for record in records:
             change = record.change
-            if not isinstance(change, StorePiece) or not change.piece.last:
+            if not isinstance(change, StoreChunk) or not change.chunk.last:
                 continue
-            if change.piece.place.epoch == record.epoch:
-                self._vote(incarnation, change.piece.place)
+            if change.chunk.position.epoch == record.epoch:
+                self._vote(incarnation, change.chunk.position)
 
-    def _vote(self, incarnation: str, place: Bookmark) -> None:
-        self._voters.setdefault(place, set()).add(incarnation)
-        self._judge(place)
+    def _vote(self, incarnation: str, position: Bookmark) -> None:
+        self._voters.setdefault(position, set()).add(incarnation)
+        self._judge(position)
 
-    def _judge(self, place: Bookmark) -> None:
-        voters = self._voters.get(place, set())
-        if len(voters) >= 3 and not self.is_safe(place) and place in self.entries:
-            sets = self.entries[place].members.sets
+    def _judge(self, position: Bookmark) -> None:
+        voters = self._voters.get(position, set())
+        if len(voters) >= 3 and not self.is_safe(position) and position in self.entries:
+            sets = self.entries[position].members.sets
             if all(sum(one.incarnation in voters for one in part) >= majority(len(part)) for part in sets):
-                self._become_safe(place)
+                self._become_safe(position)
 
-    def _become_safe(self, place: Bookmark) -> None:
-        while not self.is_safe(place):
-            other = self.safe.get(place.sequence)
+    def _become_safe(self, position: Bookmark) -> None:
+        while not self.is_safe(position):
+            other = self.safe.get(position.sequence)
             if other is not None:
-                self.violated(Checker.ORDER, f"a quorum each stored {other} and {place}")
+                self.violated(Checker.ORDER, f"a quorum each stored {other} and {position}")
                 return
-            self._check_once(place)
-            self.safe[place.sequence] = place
-            self.safe_end = max(self.safe_end, place.sequence)
-            place = self.entries[place].previous
+            self._check_once(position)
+            self.safe[position.sequence] = position
+            self.safe_end = max(self.safe_end, position.sequence)
+            position = self.entries[position].previous
 
-    def _check_once(self, place: Bookmark) -> None:
+    def _check_once(self, position: Bookmark) -> None:
         """A write that is sent again may be run by several primaries, but is in the log once."""
-        write = self.entries[place].write
+        write = self.entries[position].write
         if not write:
             return
         if self.is_safe(self.written[write]):
-            self.violated(Checker.ACKNOWLEDGED, f"write {write} is at {self.written[write]} and at {place}")
-        self.written[write] = place
+            self.violated(
+                Checker.ACKNOWLEDGED, f"write {write} is at {self.written[write]} and at {position}"
+            )
+        self.written[write] = position
 
     # What cores believe
 
-    def confirmed(self, primary: str, epoch: int, place: Bookmark) -> None:
+    def committed(self, primary: str, epoch: int, position: Bookmark) -> None:
         """A primary says that this entry is confirmed."""
-        if not self.is_safe(place):
+        if not self.is_safe(position):
             self.violated(
-                Checker.CONFIRMED, f"{primary} in epoch {epoch} confirmed {place}: no quorum has it"
+                Checker.COMMITTED, f"{primary} in epoch {epoch} confirmed {position}: no quorum has it"
             )
         other = self._confirmers.setdefault(epoch, primary)
         if other != primary:
             self.violated(Checker.EPOCH, f"{other} and {primary} both confirmed in epoch {epoch}")
-        self._agree(place, primary)
+        self._agree(position, primary)
 
-    def marked(self, place: Bookmark, follower: str) -> None:
+    def marked(self, position: Bookmark, follower: str) -> None:
         """A follower's confirmed mark is at this entry."""
-        if not self.is_safe(place):
-            self.violated(Checker.CONFIRMED, f"{follower} marked {place}: no quorum has it")
-        self._agree(place, follower)
+        if not self.is_safe(position):
+            self.violated(Checker.COMMITTED, f"{follower} marked {position}: no quorum has it")
+        self._agree(position, follower)
 
-    def _agree(self, place: Bookmark, who: str) -> None:
-        other = self._confirmed.setdefault(place.sequence, place)
-        if other != place:
-            self.violated(Checker.ORDER, f"{who} confirmed {place}, but {other} was confirmed before")
+    def _agree(self, position: Bookmark, who: str) -> None:
+        other = self._committed.setdefault(position.sequence, position)
+        if other != position:
+            self.violated(Checker.ORDER, f"{who} confirmed {position}, but {other} was confirmed before")
 
-    def shown(self, place: Bookmark, where: str) -> None:
+    def shown(self, position: Bookmark, where: str) -> None:
         """Readers of a copy, or of a database file, see this entry."""
-        if not self.is_safe(place):
-            self.violated(Checker.VISIBLE, f"{where} shows {place}: no quorum has it")
+        if not self.is_safe(position):
+            self.violated(Checker.VISIBLE, f"{where} shows {position}: no quorum has it")
 
     # What clients are told
 
     def answered(self, operation: Operation, answer: Answer, actor: str) -> None:
         """An answer, or an error of a statement, leaves."""
         if operation.kind is Kind.WRITE:
-            place = self.written.get(operation.write)
-            if place is None or not self.is_safe(place):
-                what = f"{actor} acknowledged write {operation.write} at {place}: no quorum has it"
+            position = self.written.get(operation.write)
+            if position is None or not self.is_safe(position):
+                what = f"{actor} acknowledged write {operation.write} at {position}: no quorum has it"
                 self.violated(Checker.ACKNOWLEDGED, what)
         for write in (answer.seen, answer.value):
-            place = self.written.get(write)
-            if write and (place is None or not self.is_safe(place)):
-                self.violated(Checker.VISIBLE, f"{actor} showed write {write} at {place}: no quorum has it")
+            position = self.written.get(write)
+            if write and (position is None or not self.is_safe(position)):
+                self.violated(
+                    Checker.VISIBLE, f"{actor} showed write {write} at {position}: no quorum has it"
+                )
 
     def told(self, operation: Operation) -> None:
         """A client has its answer."""
@@ -209,4 +213,4 @@ class Checkers:
 
     def log(self) -> Mapping[int, Entry]:
         """All that is safe, by sequence."""
-        return {sequence: self.entries[place] for sequence, place in sorted(self.safe.items())}
+        return {sequence: self.entries[position] for sequence, position in sorted(self.safe.items())}

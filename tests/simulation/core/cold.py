@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.core.copies import DatabaseFile
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece, decode_header, notes_of
+from raylite.actors.core.chunk import Chunk, decode_header, notes_of
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:
@@ -28,15 +28,15 @@ class Cold:
         self.held = self.trimmed = start
         self.random = Random(f"cold storage {seed}")
         self.used = self.random.random() < SHARE
-        self._pieces: list[tuple[Piece, bytes]] = []
+        self._chunks: list[tuple[Chunk, bytes]] = []
 
-    def put(self, after: Bookmark, pieces: Sequence[tuple[Piece, bytes]]) -> None:
+    def put(self, after: Bookmark, chunks: Sequence[tuple[Chunk, bytes]]) -> None:
         """Takes what follows `after`, unless another primary was first."""
-        while pieces and not pieces[-1][0].last:
-            pieces = pieces[:-1]
-        if after == self.held and pieces:
-            self._pieces += pieces
-            self.held = pieces[-1][0].place
+        while chunks and not chunks[-1][0].last:
+            chunks = chunks[:-1]
+        if after == self.held and chunks:
+            self._chunks += chunks
+            self.held = chunks[-1][0].position
 
     def restore(self, file: DatabaseFile, until: Bookmark | None = None) -> None:
         """Makes a file that is behind anew, at the newest entry held that is not later than `until`."""
@@ -44,13 +44,13 @@ class Cold:
             return
         file.anew()
         keys = file.keys.copy()
-        for piece, encoded in self._pieces:
-            if until is not None and piece.place.sequence > until.sequence:
+        for chunk, encoded in self._chunks:
+            if until is not None and chunk.position.sequence > until.sequence:
                 break
             file.write(encoded)
-            keys.add(piece.place.sequence, notes_of(decode_header(encoded)[0]))
-            if piece.last:
-                file.reach(piece.place, keys)
+            keys.add(chunk.position.sequence, notes_of(decode_header(encoded)[0]))
+            if chunk.last:
+                file.reach(chunk.position, keys)
 
 
 class Archiving:
@@ -75,18 +75,18 @@ class Archiving:
 
     def _take(self, agreed: Bookmark, reply: m.FromFollower) -> None:
         primary, leader = self._primary, self._primary.core.leader
-        if not isinstance(reply, m.Pieces) or leader is None:
+        if not isinstance(reply, m.Chunks) or leader is None:
             return
-        pieces = primary.around.cores.describe(reply.after, reply.pieces)
-        confirmed = [
-            (piece, encoded)
-            for piece, encoded in zip(pieces, reply.pieces, strict=True)
-            if leader.has_confirmed(piece.place, agreed)
+        chunks = primary.around.cores.describe(reply.after, reply.chunks)
+        committed = [
+            (chunk, encoded)
+            for chunk, encoded in zip(chunks, reply.chunks, strict=True)
+            if leader.has_committed(chunk.position, agreed)
         ]
-        self._cold.put(reply.after, confirmed)
+        self._cold.put(reply.after, committed)
         primary.after(0.1 * self._cold.random.random(), partial(self._trim, self._cold.held))
 
     def _trim(self, held: Bookmark) -> None:
-        self._cold.trimmed = max(held, self._cold.trimmed, key=lambda place: place.sequence)
+        self._cold.trimmed = max(held, self._cold.trimmed, key=lambda position: position.sequence)
         for member in self._primary.core.contacts:
             self._primary.outgoing.trim(member, held)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 from tests.simulation.core.entries import State, changes
 
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.idempotency import Keys
 from raylite.policies.bookmark import Bookmark
 
@@ -40,16 +40,16 @@ class DatabaseFile:
         """Copies pages into the file."""
         self.pages.update(pages)
 
-    def reach(self, place: Bookmark, keys: Keys | None = None) -> None:
-        """The file holds everything up to `place` and nothing more. keys: there, if they are known."""
-        self.certain, self.goal = place, None
+    def reach(self, position: Bookmark, keys: Keys | None = None) -> None:
+        """The file holds everything up to `position` and nothing more. keys: there, if they are known."""
+        self.certain, self.goal = position, None
         self.keys = keys or self.keys
 
 
 class Frame(msgspec.Struct, frozen=True):
     """One piece in a WAL."""
 
-    place: Bookmark
+    position: Bookmark
     pages: State
 
 
@@ -73,26 +73,26 @@ class ReplicaFile:
         """Whether readers may use the copy: not before what an earlier process left half done is whole again."""
         return self.goal is None
 
-    def append(self, piece: Piece, encoded: bytes) -> None:
+    def append(self, chunk: Chunk, encoded: bytes) -> None:
         """Puts a piece behind the tail; nobody sees it."""
-        self.wal.append(Frame(piece.place, dict(changes(encoded))))
+        self.wal.append(Frame(chunk.position, dict(changes(encoded))))
 
-    def cut(self, place: Bookmark) -> None:
-        """Takes back what lies behind `place`."""
-        while len(self.wal) > self._shown and self.wal[-1].place != place:
+    def cut(self, position: Bookmark) -> None:
+        """Takes back what lies behind `position`."""
+        while len(self.wal) > self._shown and self.wal[-1].position != position:
             self.wal.pop()
 
-    def publish(self, place: Bookmark) -> None:
-        """Shows everything up to `place`."""
+    def publish(self, position: Bookmark) -> None:
+        """Shows everything up to `position`."""
         while self._shown < len(self.wal):
             frame = self.wal[self._shown]
             self._shown += 1
             self.view.update(frame.pages)
-            if self.goal is not None and frame.place.sequence >= self.goal.sequence:
+            if self.goal is not None and frame.position.sequence >= self.goal.sequence:
                 self.goal = None
-            if frame.place == place:
+            if frame.position == position:
                 break
-        self.mark = place
+        self.mark = position
 
     def begin_checkpoint(self) -> None:
         """Copies a part of what is shown into the database file."""

@@ -12,7 +12,7 @@ from tests.simulation.core.followers import FollowerProcess
 from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.chunk import describe as describe_one
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.idempotency import Keys
@@ -21,12 +21,12 @@ from raylite.actors.core.replica import ReplicaLog
 from raylite.policies.bookmark import Bookmark
 
 
-def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Piece]:
+def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Chunk]:
     """The pieces that these bytes are behind `previous`."""
-    found: list[Piece] = []
+    found: list[Chunk] = []
     for one in encoded:
         found.append(_describe(previous, one))
-        previous = found[-1].place
+        previous = found[-1].position
     return found
 
 

@@ -9,17 +9,17 @@ from random import Random
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_effects import (
     Store,
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base, LogIndex
 from raylite.policies.bookmark import Bookmark, origin
@@ -39,7 +39,7 @@ class Full(enum.Enum):
     """What a disk refuses: a promise is small, and has room for longer than pieces have."""
 
     NOTHING = 0
-    PIECES = 1
+    CHUNKS = 1
     ALL = 2
 
 
@@ -72,7 +72,7 @@ class Disk:
         match message:
             case m.Inspect() | m.Read():
                 return False
-            case m.Append() if message.pieces:
+            case m.Append() if message.chunks:
                 return self.full is not Full.NOTHING
             case m.Append() if message.epoch <= promised:
                 return False
@@ -82,9 +82,9 @@ class Disk:
     def write(self, change: Change, epoch: int) -> None:
         """Adds a record; a confirmed mark needs no sync of its own."""
         self.records.append(Record(change, epoch))
-        if isinstance(change, StorePiece):
-            self.encoded[change.piece.place] = change.encoded
-        if not isinstance(change, StoreConfirmed):
+        if isinstance(change, StoreChunk):
+            self.encoded[change.chunk.position] = change.encoded
+        if not isinstance(change, StoreCommitted):
             self.wanted = len(self.records)
 
     def sync(self, end: int) -> Sequence[Record]:
@@ -121,26 +121,26 @@ class Recovered:
 
     def __init__(self, database: str, incarnation: str) -> None:
         self.incarnation = incarnation
-        self.base = self.confirmed = origin(database)
+        self.base = self.committed = origin(database)
         self.members: Members | None = None
         self.epochs: tuple[tuple[int, int], ...] = ()
         self.base_us = 0
         self.promised = 0
-        self.pieces: list[Piece] = []
+        self.chunks: list[Chunk] = []
         self.gave_up = False
 
     def apply(self, change: Change) -> None:
         """One more record."""
         match change:
-            case StorePiece(piece, _):
-                self.pieces.append(piece)
+            case StoreChunk(chunk, _):
+                self.chunks.append(chunk)
             case StorePromise(epoch):
                 self.promised = epoch
-            case StoreCut(place):
-                self._cut(place)
-            case StoreConfirmed(confirmed):
-                self.confirmed = confirmed
-            case StoreFounded(members):
+            case StoreTruncate(position):
+                self._cut(position)
+            case StoreCommitted(committed):
+                self.committed = committed
+            case StoreBootstrap(members):
                 self.members = members
             case StoreBase(base):
                 self._begin_behind(base)
@@ -149,20 +149,20 @@ class Recovered:
             case StoreJoined() | StoreDropped():
                 pass  # no database is deleted here
 
-    def _cut(self, place: Bookmark) -> None:
-        while self.pieces and self.pieces[-1].place != place:
-            self.pieces.pop()
+    def _cut(self, position: Bookmark) -> None:
+        while self.chunks and self.chunks[-1].position != position:
+            self.chunks.pop()
 
     def _begin_behind(self, base: Base) -> None:
-        places = [piece.place for piece in self.pieces]
-        self.pieces = self.pieces[places.index(base.place) + 1 :] if base.place in places else []
+        positions = [chunk.position for chunk in self.chunks]
+        self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
         self.base, self.members, self.epochs, self.base_us = (
-            base.place, base.members, base.epochs, base.time_us,
+            base.position, base.members, base.epochs, base.time_us,
         )  # fmt: skip
-        self.confirmed = max(self.confirmed, base.place, key=lambda place: place.sequence)
+        self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 
     def index(self) -> LogIndex:
         """The log."""
         return LogIndex(
-            self.base, self.members, self.pieces, epochs=self.epochs, base_us=self.base_us
+            self.base, self.members, self.chunks, epochs=self.epochs, base_us=self.base_us
         )  # fmt: skip

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import Header, Kind, Pages, Piece, decode_pages, encode, encode_members
+from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, decode_pages, encode, encode_members
 from raylite.actors.core.idempotency import KEY_BYTES, encode_notes
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
@@ -21,13 +21,13 @@ PAGES = 9
 
 State = dict[int, int]
 """Which write made each page; a page that no write made is missing."""
-Describe = Callable[[Bookmark, Sequence[bytes]], list[Piece]]
+Describe = Callable[[Bookmark, Sequence[bytes]], list[Chunk]]
 
 
-class Made(msgspec.Struct, frozen=True):
+class NewChunk(msgspec.Struct, frozen=True):
     """A new piece and its bytes."""
 
-    piece: Piece
+    chunk: Chunk
     encoded: bytes
 
 
@@ -57,20 +57,20 @@ class Writer:
         self._last_us = adopted.tail_us
         self._clock_us, self._describe = clock_us, describe
 
-    def empty(self) -> list[Made]:
+    def empty(self) -> list[NewChunk]:
         """The first entry of a reign."""
         return self._entry(Kind.EMPTY, b"", [()], 0)
 
-    def members(self, members: Members) -> list[Made]:
+    def members(self, members: Members) -> list[NewChunk]:
         """An entry that changes the members."""
         return self._entry(Kind.MEMBERS, encode_members(members), [()], 0)
 
-    def write(self, write: int, pages: Sequence[int], per_piece: int) -> list[Made]:
+    def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
         """An entry of this write, with so many pages in a piece."""
-        parts = [pages[first : first + per_piece] for first in range(0, len(pages), per_piece)]
+        parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
         return self._entry(Kind.WRITE, encode_notes([key(write)]), parts, write)
 
-    def _entry(self, kind: Kind, extra: bytes, parts: Sequence[Sequence[int]], write: int) -> list[Made]:
+    def _entry(self, kind: Kind, extra: bytes, parts: Sequence[Sequence[int]], write: int) -> list[NewChunk]:
         self._last_us = max(self._last_us, self._clock_us())
         sequence = self.tail.sequence + 1
         data: list[bytes] = []
@@ -82,6 +82,6 @@ class Writer:
                 extra if last else b"",
             )  # fmt: skip
             data.append(encode(header, Pages(part, [content(write)] * len(part))))
-        pieces = self._describe(self.tail, data)
-        self.tail = pieces[-1].place
-        return [Made(piece, one) for piece, one in zip(pieces, data, strict=True)]
+        chunks = self._describe(self.tail, data)
+        self.tail = chunks[-1].position
+        return [NewChunk(chunk, one) for chunk, one in zip(chunks, data, strict=True)]

@@ -14,7 +14,7 @@ from tests.simulation.core.world import Action, Process, World
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreBase, StoreConfirmed, StoreGaveUp
+from raylite.actors.core.log_effects import StoreBase, StoreCommitted, StoreGaveUp
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -73,7 +73,7 @@ class FollowerProcess(Process):
             self.log = follower.make_log(
                 follower.database,
                 found.incarnation,
-                HeldLog(found.index(), found.confirmed),
+                HeldLog(found.index(), found.committed),
                 promised=found.promised,
                 gave_up=found.gave_up,
                 recovered=True,
@@ -155,25 +155,25 @@ class FollowerProcess(Process):
 
     def _watch(self, change: core.Effect) -> None:
         checkers = self.follower.checkers
-        if isinstance(change, StoreConfirmed):
-            checkers.marked(change.confirmed, self.name)
+        if isinstance(change, StoreCommitted):
+            checkers.marked(change.committed, self.name)
         elif isinstance(change, StoreBase):
-            checkers.marked(change.base.place, self.name)
+            checkers.marked(change.base.position, self.name)
         elif isinstance(change, StoreGaveUp):
             checkers.violated(Checker.KEPT, f"{self.name} gave its log up")
 
     def _load(self, effect: core.Load) -> None:
         assert callable(effect.to), "a reply's address is whom to call"
         data: list[bytes] = []
-        for piece in effect.pieces:
-            if not self.holds(piece.place):
+        for chunk in effect.chunks:
+            if not self.holds(chunk.position):
                 break
-            data.append(self.disk.encoded[piece.place])
-        effect.to(m.Pieces(self.follower.database, effect.after, data, effect.tail, effect.confirmed))
+            data.append(self.disk.encoded[chunk.position])
+        effect.to(m.Chunks(self.follower.database, effect.after, data, effect.tail, effect.committed))
 
-    def holds(self, place: Bookmark) -> bool:
+    def holds(self, position: Bookmark) -> bool:
         """Whether the log reaches that place."""
-        return self.log is not None and not self.log.gave_up and self.log.index.find(place) is not None
+        return self.log is not None and not self.log.gave_up and self.log.index.find(position) is not None
 
     # The disk
 

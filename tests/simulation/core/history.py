@@ -34,13 +34,13 @@ class Operation:
     """
 
     __slots__ = (
-        "bookmark", "by_primary", "deadline", "ended", "floor", "kind", "latest", "outcome", "pages", "per_piece",
+        "bookmark", "by_primary", "deadline", "ended", "floor", "kind", "latest", "outcome", "pages", "per_chunk",
         "primary", "seen", "session", "started", "value", "write",
     )  # fmt: skip
 
     def __init__(self, session: str, kind: Kind, write: int, pages: list[int]) -> None:
         self.session, self.kind, self.write, self.pages = session, kind, write, pages
-        self.per_piece = len(pages)
+        self.per_chunk = len(pages)
         self.primary = False
         self.floor = self.latest = 0
         self.started = self.ended = self.deadline = 0.0

@@ -11,7 +11,7 @@ from tests.simulation.core.cores import describe
 
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
-from raylite.actors.core.chunk import Piece, decode_header
+from raylite.actors.core.chunk import Chunk, decode_header
 from raylite.actors.core.log_effects import Store, StoreBase
 from raylite.actors.core.log_index import Base, LogIndex
 from raylite.policies.bookmark import Bookmark, extend
@@ -23,7 +23,7 @@ def holding(kind: type[store.HeldLog]) -> type[follower.FollowerLog]:
 
     class Holding(follower.FollowerLog):
         def __init__(self, database: str, incarnation: str, held: store.HeldLog, **options: Any) -> None:
-            super().__init__(database, incarnation, kind(held.index, held.confirmed), **options)
+            super().__init__(database, incarnation, kind(held.index, held.committed), **options)
 
     return Holding
 
@@ -47,36 +47,36 @@ class AcknowledgesItsTail(follower.FollowerLog):
         effects = super().receive(message, to, now)
         for index, effect in enumerate(effects):
             if isinstance(effect, follower.Reply) and isinstance(effect.message, messages.Appended):
-                wrong = msgspec.structs.replace(effect.message, place=self.index.tail)
+                wrong = msgspec.structs.replace(effect.message, position=self.index.tail)
                 effects[index] = follower.Reply(effect.to, wrong)
         return effects
 
 
 class CutsWhatFollows(store.HeldLog):
-    def _kept(self, start: int, pieces: Sequence[Piece]) -> int:
+    def _kept(self, start: int, chunks: Sequence[Chunk]) -> int:
         return start
 
 
 class MarksAsSent(store.HeldLog):
-    def _confirmed_after(self, message: messages.Append) -> Bookmark:
-        return message.confirmed
+    def _committed_after(self, message: messages.Append) -> Bookmark:
+        return message.committed
 
 
 class MarksUpToItsTail(store.HeldLog):
-    def _confirmed_after(self, message: messages.Append) -> Bookmark:
-        return min(message.confirmed, self.index.tail, key=lambda place: place.sequence)
+    def _committed_after(self, message: messages.Append) -> Bookmark:
+        return min(message.committed, self.index.tail, key=lambda position: position.sequence)
 
 
 class DropsWhatFollowsABase(store.HeldLog):
     def rebase(self, base: Base) -> list[Store]:
-        self.index, self.confirmed = LogIndex.behind(base), base.place
+        self.index, self.committed = LogIndex.behind(base), base.position
         return [StoreBase(base)]
 
 
 class TrimsAllItHolds(store.HeldLog):
     def trim(self, held: Bookmark) -> list[Store]:
-        self.confirmed = self.index.tail
-        return super().trim(self.confirmed)
+        self.committed = self.index.tail
+        return super().trim(self.committed)
 
 
 class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
@@ -106,7 +106,7 @@ class AnswersFromAnEmptyDisk(followers.FollowerProcess):
             log = self.start_log(message.incarnation)
             names = [f"follower-{one}" for one in range(5)]
             members = Members(tuple(Member(name, f"{name}.1") for name in names))
-            self.receive(messages.Found(log.database, log.incarnation, members), lambda _: None)
+            self.receive(messages.Bootstrap(log.database, log.incarnation, members), lambda _: None)
             self.receive(message, answer)
         else:
             super().unknown(message, answer)
@@ -115,18 +115,18 @@ class AnswersFromAnEmptyDisk(followers.FollowerProcess):
 # Digests
 
 
-def without_epoch(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Piece]:
+def without_epoch(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
     """Pieces as `describe` gives them, but for digests in which every epoch is 0."""
-    pieces, all_bytes = list[Piece](), [bytes(one) for one in encoded]
-    for piece, data in zip(describe(previous, all_bytes), all_bytes, strict=True):
-        before = pieces[-1].place if pieces else previous
+    chunks, all_bytes = list[Chunk](), [bytes(one) for one in encoded]
+    for chunk, data in zip(describe(previous, all_bytes), all_bytes, strict=True):
+        before = chunks[-1].position if chunks else previous
         header, _ = decode_header(data)
         size = 4  # where the epoch is in a piece's header
         blank = data[:size] + bytes(4) + data[size + 4 :]
         assert header.epoch == int.from_bytes(data[size : size + 4])
-        place = msgspec.structs.replace(piece.place, digest=extend(before.digest, blank))
-        pieces.append(msgspec.structs.replace(piece, place=place))
-    return pieces
+        position = msgspec.structs.replace(chunk.position, digest=extend(before.digest, blank))
+        chunks.append(msgspec.structs.replace(chunk, position=position))
+    return chunks
 
 
 class FollowerWithoutEpoch(follower.FollowerLog):
@@ -141,11 +141,11 @@ class ReplicaWithoutEpoch(replica.ReplicaLog):
 
 
 class PublishesByNumber(replica.ReplicaLog):
-    def _confirmed_count(self, confirmed: Bookmark) -> int:
+    def _committed_count(self, committed: Bookmark) -> int:
         held = [
             count
-            for count, piece in enumerate(self.held, 1)
-            if piece.last and piece.place.sequence <= confirmed.sequence
+            for count, chunk in enumerate(self.held, 1)
+            if chunk.last and chunk.position.sequence <= committed.sequence
         ]
         return held[-1] if held else 0
 

@@ -37,11 +37,11 @@ class CountsSequences(leader.Leader):
     """Believes a sequence, whatever the digest."""
 
     def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
-        window, sequence = self.window, reply.place.sequence
-        if window.find(reply.place) is None and sequence >= window.start.sequence:
-            places = [window.place(ordinal) for ordinal in range(window.first, window.end + 1)]
-            reached = [place for place in places if place.sequence <= sequence][-1]
-            reply = msgspec.structs.replace(reply, place=reached)
+        window, sequence = self.window, reply.position.sequence
+        if window.find(reply.position) is None and sequence >= window.start.sequence:
+            positions = [window.position(ordinal) for ordinal in range(window.first, window.end + 1)]
+            reached = [position for position in positions if position.sequence <= sequence][-1]
+            reply = msgspec.structs.replace(reply, position=reached)
         return super()._appended(peer, reply, now)
 
 
@@ -49,21 +49,21 @@ class CountsOldEntries(leader.Leader):
     """Takes what it adopted for confirmed as soon as a quorum holds it; sends that by itself to whoever misses it."""
 
     def _make_catching_up(self) -> CatchingUp:
-        return SendsWhatWasAdopted(self.window, self.peers, self.confirmation, self._shipping)
+        return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._shipping)
 
     def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         effects = super()._appended(peer, reply, now)
-        adopted, confirmed = self.window.start, self.confirmation.place
+        adopted, committed = self.window.start, self.commit_index.position
         held = agreed(self.voters.members, self.voters.acked) >= 0 and not self.window.first
-        if not held or confirmed.sequence >= adopted.sequence:
+        if not held or committed.sequence >= adopted.sequence:
             return effects
-        self.confirmation.place = adopted
-        return [leader.Confirmed(adopted), *effects]
+        self.commit_index.position = adopted
+        return [leader.Committed(adopted), *effects]
 
 
 class SendsWhatWasAdopted(CatchingUp):
-    def is_own(self, place: Bookmark, agreed: Bookmark) -> bool:
-        return place.sequence <= self._window.start.sequence
+    def is_own(self, position: Bookmark, agreed: Bookmark) -> bool:
+        return position.sequence <= self._window.start.sequence
 
 
 class LeasedFromTheAnswer(leader.Leader):
@@ -100,25 +100,25 @@ class EndsChangesEarly(leader.Leader):
     """Lets the new members alone count before the entry that names both sets is confirmed."""
 
     def _make_membership(self) -> leader.Membership:
-        return HastyMembership(self.voters, self.confirmation)
+        return HastyMembership(self.voters, self.commit_index)
 
 
 class HastyMembership(leader.Membership):
-    def confirmed(self) -> list[leader.Propose]:
+    def committed(self) -> list[leader.Propose]:
         self._written = 0 if self._voters.members.following else self._written
-        return super().confirmed()
+        return super().committed()
 
 
 class TalksMuch(leader.Leader):
     """No misreading: before pieces it sends a heartbeat, and to everyone its newest mark, held there or not."""
 
     def _make_shipping(self) -> Shipping:
-        return TalkativeShipping(self.window, self.confirmation, self._bounds)
+        return TalkativeShipping(self.window, self.commit_index, self._bounds)
 
 
 class TalkativeShipping(Shipping):
     def _mark(self, peer: Peer, end: int) -> Bookmark:
-        return self._confirmation.place
+        return self._commit_index.position
 
     def pump(self, peer: Peer, now: float) -> list[Ship]:
         behind = peer.has_room(self._bounds.inflight_bytes) and peer.next < self._window.end

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tests.simulation.core.checkers import Checker
-from tests.simulation.core.entries import Made
+from tests.simulation.core.entries import NewChunk
 from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
@@ -72,7 +72,7 @@ class Outgoing:
             case Ask():
                 self._ask(effect)
             case Forward():
-                self._append(effect, list(effect.pieces))
+                self._append(effect, list(effect.chunks))
             case Fetch():
                 self.read(effect.source, effect.after, partial(self._fetched, effect))
             case Rebase():
@@ -106,7 +106,7 @@ class Outgoing:
 
     def trim(self, member: Member, held: Bookmark) -> None:
         """Tells a follower what cold storage holds."""
-        self._post(member, m.Trim(self._primary.core.database, member.incarnation, held), _ignore)
+        self._post(member, m.Compact(self._primary.core.database, member.incarnation, held), _ignore)
 
     def _rebase(self, effect: Rebase) -> None:
         """Lets a follower begin anew behind what nobody else holds any more."""
@@ -122,10 +122,10 @@ class Outgoing:
 
     def _fetched(self, effect: Fetch, reply: m.FromFollower) -> None:
         primary = self._primary
-        pieces = (
-            primary.around.cores.describe(reply.after, reply.pieces) if isinstance(reply, m.Pieces) else []
+        chunks = (
+            primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         )
-        primary.carry_out(primary.core.fetched(effect.peer, reply, pieces, primary.now()))
+        primary.carry_out(primary.core.fetched(effect.peer, reply, chunks, primary.now()))
 
     def _received(self, peer: str, reply: m.FromFollower) -> None:
         self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
@@ -137,7 +137,7 @@ class Outgoing:
 
     # Appends
 
-    def add(self, made: Sequence[Made], first: int) -> None:
+    def add(self, made: Sequence[NewChunk], first: int) -> None:
         """Takes the bytes of new pieces."""
         for ordinal, one in enumerate(made, first):
             self._bytes[ordinal] = one.encoded
@@ -146,18 +146,18 @@ class Outgoing:
         """Forgets what the window has forgotten, and now and then more of what is confirmed."""
         leader = self._primary.core.leader
         assert leader is not None, "a leader confirms"
-        confirmed = leader.window.find(leader.confirmed)
-        if confirmed is not None and world.chance(LOST_BYTES):
-            for ordinal in [one for one in self._bytes if one < confirmed]:
+        committed = leader.window.find(leader.committed)
+        if committed is not None and world.chance(LOST_BYTES):
+            for ordinal in [one for one in self._bytes if one < committed]:
                 del self._bytes[ordinal]
 
     def _ship(self, effect: Ship) -> None:
         """Sends an append now if its bytes are at hand and nothing waits before it."""
         waiting = self._held_up.get(effect.peer)
         data = [self._bytes.get(ordinal) for ordinal in range(effect.first, effect.end)]
-        pieces = [one for one in data if one is not None]
-        if waiting is None and len(pieces) == len(data):
-            self._append(effect, pieces)
+        chunks = [one for one in data if one is not None]
+        if waiting is None and len(chunks) == len(data):
+            self._append(effect, chunks)
         elif waiting is None:
             self._held_up[effect.peer] = deque([effect])
             self._primary.after(0.005 * self._primary.world.random.random(), partial(self._missing, effect))
@@ -172,7 +172,7 @@ class Outgoing:
         primary = self._primary
         primary.carry_out(primary.core.missing(effect.peer, effect.first, primary.now()))
 
-    def _append(self, effect: Ship | Forward, pieces: list[bytes]) -> None:
+    def _append(self, effect: Ship | Forward, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader
         if leader is None or effect.peer not in leader.peers:
             return
@@ -184,9 +184,9 @@ class Outgoing:
             leader.epoch,
             self._primary.core.directory,
             effect.previous,
-            pieces,
-            effect.place,
-            effect.confirmed,
+            chunks,
+            effect.position,
+            effect.committed,
             1,
             () if member else self._epochs(effect.peer),
             on_demand=self._primary.core.on_demand,
@@ -211,7 +211,7 @@ class Outgoing:
         self._drop(peer)
         self._replicas[peer] = (replica, connection)
         try:
-            effects = self._primary.core.follow(peer, message.confirmed, self._primary.now())
+            effects = self._primary.core.follow(peer, message.committed, self._primary.now())
         except NotPrimary:
             del self._replicas[peer]
             connection.close(self._primary)

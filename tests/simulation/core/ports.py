@@ -51,7 +51,7 @@ class Surroundings(Protocol):
         """A change of the members is about to be written."""
         ...
 
-    def confirmed(self, primary: Primary) -> None:
+    def committed(self, primary: Primary) -> None:
         """A primary has confirmed something."""
         ...
 

@@ -11,7 +11,7 @@ from tests.scenarios.seats import queries_of
 from tests.simulation.core.checkers import Checker
 from tests.simulation.core.cold import Archiving
 from tests.simulation.core.copies import DatabaseFile
-from tests.simulation.core.entries import FIRST_PAGE, Made, State, Writer, key
+from tests.simulation.core.entries import FIRST_PAGE, NewChunk, State, Writer, key
 from tests.simulation.core.history import Kind, Operation
 from tests.simulation.core.outgoing import Outgoing
 from tests.simulation.core.ports import Surroundings
@@ -76,7 +76,7 @@ class Primary(Process):
         self._before = directory.file.origin
         self._jobs: deque[Action] = deque()
         self._busy = False
-        self._handed: list[Made] = []
+        self._handed: list[NewChunk] = []
         self._finished: list[Action] = []
         self._handing_on = False
         self._checkpointing = False
@@ -127,7 +127,7 @@ class Primary(Process):
         if wrote and self.keys.outcome(key(operation.write)) is None:
             self.pages.update(dict.fromkeys(operation.pages, operation.write))
             self.keys.add(self._writer.tail.sequence + 1, encode_notes([key(operation.write)]))
-            self._make(self._writer.write(operation.write, operation.pages, operation.per_piece), operation)
+            self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
         answer = Answer(seen, self.pages.get(operation.pages[0], 0), self._writer.tail, True, forgotten)
         waiting = Waiting((token, answer), self._writer.tail, wrote, deadline)
@@ -186,10 +186,10 @@ class Primary(Process):
         else:
             self._busy = False
 
-    def _make(self, made: Sequence[Made], operation: Operation | None) -> None:
+    def _make(self, made: Sequence[NewChunk], operation: Operation | None) -> None:
         """The thread has made an entry; the loop gets it a little later, with what is made meanwhile."""
         self.around.checkers.made(self._before, made, operation)
-        self._before = made[-1].piece.place
+        self._before = made[-1].chunk.position
         self._handed += made
         self._hand_on()
 
@@ -207,12 +207,12 @@ class Primary(Process):
         for action in finished:
             action()
 
-    def commit(self, made: Sequence[Made]) -> None:
+    def commit(self, made: Sequence[NewChunk]) -> None:
         """New pieces, in the log's order."""
         leader = self.core.leader
         if leader is not None:
             self.outgoing.add(made, leader.window.end)
-        self.carry_out(self.core.committed([one.piece for one in made], self.now()))
+        self.carry_out(self.core.replicate([one.chunk for one in made], self.now()))
 
     # Effects
 
@@ -231,14 +231,14 @@ class Primary(Process):
                     self.outgoing.carry_out(effect)
                 case Respond():
                     self._respond(effect)
-                case lead.Confirmed():
-                    self._confirmed(effect.place)
+                case lead.Committed():
+                    self._committed(effect.position)
                 case Propose():
                     self._do(partial(self._propose, effect.members))
                 case core.Begin():
                     self._begin(effect)
                 case core.Replay():
-                    Replaying(self, effect.place).start()
+                    Replaying(self, effect.position).start()
                 case lead.Fenced():
                     self.after(0.05 * self.world.random.random(), self.leave)
 
@@ -248,7 +248,7 @@ class Primary(Process):
         self._before = effect.adopted.tail
         made = self._writer.empty()
         self.around.checkers.made(self._before, made, None)
-        self._before = made[-1].piece.place
+        self._before = made[-1].chunk.position
         self.commit(made)
 
     def clock_us(self) -> int:
@@ -268,32 +268,32 @@ class Primary(Process):
         Archiving(self, self.around.cold)
         self.around.opened(self)
 
-    def _confirmed(self, place: Bookmark) -> None:
+    def _committed(self, position: Bookmark) -> None:
         leader = self.core.leader
         assert leader is not None, "a leader confirms"
-        self.around.checkers.confirmed(self.name, leader.epoch, place)
-        self.around.confirmed(self)
+        self.around.checkers.committed(self.name, leader.epoch, position)
+        self.around.committed(self)
         self.outgoing.shrink(self.world)
-        idle = leader.confirmation.unconfirmed == 0 and not self._checkpointing
+        idle = leader.commit_index.uncommitted == 0 and not self._checkpointing
         if idle and self.core.phase is core.Phase.OPEN and self.world.chance(0.05):
             self._checkpointing = True
-            self._do(partial(self._begin_checkpoint, place))
+            self._do(partial(self._begin_checkpoint, position))
 
-    def _begin_checkpoint(self, place: Bookmark) -> None:
+    def _begin_checkpoint(self, position: Bookmark) -> None:
         """Copies a part of the WAL into the file, if all of it is confirmed; the thread is busy until the end."""
         self._checkpointing = False
         file = self.directory.file
-        if self._writer is None or self._writer.tail.digest != place.digest:
+        if self._writer is None or self._writer.tail.digest != position.digest:
             return
-        self.around.checkers.shown(place, f"the file of {self.name}")
-        file.goal = place
+        self.around.checkers.shown(position, f"the file of {self.name}")
+        file.goal = position
         pages = sorted(self.pages)
         file.put({page: self.pages[page] for page in pages[::2]})
-        self._jobs.appendleft(partial(self._end_checkpoint, place))
+        self._jobs.appendleft(partial(self._end_checkpoint, position))
 
-    def _end_checkpoint(self, place: Bookmark) -> None:
+    def _end_checkpoint(self, position: Bookmark) -> None:
         self.directory.file.put(self.pages)
-        self.directory.file.reach(place, self.keys.copy())
+        self.directory.file.reach(position, self.keys.copy())
 
     # The end
 

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Replaying:
-    """Reads pieces up to `place` and writes them into the file, which begins anew if it is in any doubt."""
+    """Reads pieces up to `position` and writes them into the file, which begins anew if it is in any doubt."""
 
-    def __init__(self, primary: Primary, place: Bookmark) -> None:
-        self._primary, self._place = primary, place
+    def __init__(self, primary: Primary, position: Bookmark) -> None:
+        self._primary, self._position = primary, position
         self._file = primary.directory.file
         self._reached = self._file.certain
         self._old_goal = self._file.goal
@@ -27,7 +27,7 @@ class Replaying:
 
     def start(self) -> None:
         """Begins; calls `Primary.replayed` at the end."""
-        if self._old_goal is not None and self._old_goal.sequence > self._place.sequence:
+        if self._old_goal is not None and self._old_goal.sequence > self._position.sequence:
             self._anew()
         self._go_on()
 
@@ -39,20 +39,20 @@ class Replaying:
     def _from_cold_storage(self) -> None:
         """Followers have trimmed what comes next."""
         self._anew()
-        self._primary.around.cold.restore(self._file, self._place)
+        self._primary.around.cold.restore(self._file, self._position)
         self._reached = self._file.certain
         self._keys = self._file.keys.copy()
 
     def _go_on(self) -> None:
-        if self._reached.digest == self._place.digest and self._old_goal is None:
-            self._file.reach(self._place, self._keys)
+        if self._reached.digest == self._position.digest and self._old_goal is None:
+            self._file.reach(self._position, self._keys)
             self._primary.replayed()
             return
-        if self._reached.sequence >= self._place.sequence:
+        if self._reached.sequence >= self._position.sequence:
             self._anew()
-        if self._file.goal != self._place:
-            self._primary.around.checkers.shown(self._place, f"the file of {self._primary.name}")
-            self._file.goal = self._place
+        if self._file.goal != self._position:
+            self._primary.around.checkers.shown(self._position, f"the file of {self._primary.name}")
+            self._file.goal = self._position
         self._read()
 
     def _read(self) -> None:
@@ -73,24 +73,24 @@ class Replaying:
             return
         self._round += 1
         match reply:
-            case m.Pieces() if reply.pieces and reply.after == self._reached:
+            case m.Chunks() if reply.chunks and reply.after == self._reached:
                 self._write(reply)
             case m.Missing() if reply.base.sequence > self._reached.sequence:
                 self._from_cold_storage()
-            case m.Pieces() | m.Missing():
+            case m.Chunks() | m.Missing():
                 self._anew()
             case _:
                 pass
         self._go_on()
 
-    def _write(self, reply: m.Pieces) -> None:
-        for piece, data in zip(
-            self._primary.around.cores.describe(self._reached, reply.pieces), reply.pieces, strict=True
+    def _write(self, reply: m.Chunks) -> None:
+        for chunk, data in zip(
+            self._primary.around.cores.describe(self._reached, reply.chunks), reply.chunks, strict=True
         ):
             self._file.write(data)
-            self._keys.add(piece.place.sequence, notes_of(decode_header(data)[0]))
-            self._reached = piece.place
-            if self._old_goal is not None and piece.last and piece.place == self._old_goal:
+            self._keys.add(chunk.position.sequence, notes_of(decode_header(data)[0]))
+            self._reached = chunk.position
+            if self._old_goal is not None and chunk.last and chunk.position == self._old_goal:
                 self._old_goal = None
-            if piece.place == self._place:
+            if chunk.position == self._position:
                 return

@@ -158,20 +158,20 @@ class Replica(Process):
             self._jobs.popleft()()
         self._busy = self._held_up
 
-    def _apply(self, effect: core.Write | core.CutTo | core.Publish) -> None:
+    def _apply(self, effect: core.Write | core.Truncate | core.Publish) -> None:
         match effect:
             case core.Write():
-                for piece, encoded in zip(effect.pieces, effect.encoded, strict=True):
-                    self.file.append(piece, encoded)
-            case core.CutTo():
-                self.file.cut(effect.place)
+                for chunk, encoded in zip(effect.chunks, effect.encoded, strict=True):
+                    self.file.append(chunk, encoded)
+            case core.Truncate():
+                self.file.cut(effect.position)
             case core.Publish():
-                self._publish(effect.place)
+                self._publish(effect.position)
 
-    def _publish(self, place: Bookmark) -> None:
-        self.around.checkers.shown(place, self.name)
-        self.file.publish(place)
-        self.shown = place
+    def _publish(self, position: Bookmark) -> None:
+        self.around.checkers.shown(position, self.name)
+        self.file.publish(position)
+        self.shown = position
         waiting, self._waiting = self._waiting, []
         for entry in waiting:
             if self._shows(entry[0]):

@@ -126,8 +126,8 @@ class Run:
         ]  # fmt: skip
         if len(late) < 3:
             return f"{len(late)} writes were acknowledged since"
-        if primary.core.confirmed != end:
-            return f"{primary.name} is at {primary.core.confirmed}, the log ends at {end}"
+        if primary.core.committed != end:
+            return f"{primary.name} is at {primary.core.committed}, the log ends at {end}"
         if primary.core.members.following:
             return f"the change of members to {primary.core.members.following} has not ended"
         for replica in system.replicas:

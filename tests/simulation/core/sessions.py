@@ -121,7 +121,7 @@ class Session(Process):
             )
             operation = Operation(self.label, kind, self.around.next_write(), pages)
             if self.world.chance(0.1):
-                operation.per_piece = 1
+                operation.per_chunk = 1
         else:
             operation = Operation(self.label, kind, 0, [random.randint(2, PAGES)])
         operation.floor, operation.latest = self.floor, self.around.checkers.latest

@@ -86,7 +86,7 @@ class System:
         self.members = members
         for follower in self.followers[:FOLLOWERS]:
             follower.process.receive(m.Join(DATABASE), _ignore)
-            follower.process.receive(m.Found(DATABASE, f"{follower.name}.1", members), _ignore)
+            follower.process.receive(m.Bootstrap(DATABASE, f"{follower.name}.1", members), _ignore)
             follower.disk.sync(len(follower.disk.records))
 
     # What actors ask
@@ -142,7 +142,7 @@ class System:
         """A change of the members is about to be written."""
         self._tell(Moment.PROPOSED, primary)
 
-    def confirmed(self, primary: Primary) -> None:
+    def committed(self, primary: Primary) -> None:
         """A primary has confirmed something: by now the leases of all before it are over."""
         for other in self.all_primaries:
             leader = other.core.leader

@@ -41,7 +41,7 @@ MISREADINGS = [
         "a follower acknowledges the highest sequence that it has",
         Cores(follower=mutant_logs.AcknowledgesItsTail, primary=led_by(mutant_reigns.CountsSequences)),
         OVERTAKEN,
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
         seed=20,
     ),
     Misreading(
@@ -61,7 +61,7 @@ MISREADINGS = [
         "the confirmed mark is clamped to the own tail",
         Cores(follower=holding(mutant_logs.MarksUpToItsTail), primary=led_by(mutant_reigns.TalksMuch)),
         DIVERGENCE,
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
         seed=4,
     ),
     Misreading(
@@ -85,7 +85,7 @@ MISREADINGS = [
             replica=mutant_logs.ReplicaWithoutEpoch,
         ),
         steered(steering.same_beginning),
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
     ),
     Misreading(
         "an empty disk answers a promise",
@@ -98,7 +98,7 @@ MISREADINGS = [
         "an older epoch's entries count before the first entry of the own one",
         Cores(primary=led_by(mutant_reigns.CountsOldEntries)),
         ORPHANED,
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
     ),
     Misreading(
         "an adopted tail is written into the primary's file before it is confirmed",
@@ -148,7 +148,7 @@ MISREADINGS = [
         "the new members alone count before the entry that names both sets is confirmed",
         Cores(primary=led_by(mutant_reigns.EndsChangesEarly)),
         steered(steering.torn_change),
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
         seed=58,
     ),
     Misreading(
@@ -162,7 +162,7 @@ MISREADINGS = [
         "a follower trims what is not confirmed",
         Cores(follower=holding(mutant_logs.TrimsAllItHolds)),
         BLIND,
-        Checker.CONFIRMED,
+        Checker.COMMITTED,
         seed=7,
     ),
     Misreading(

@@ -167,8 +167,8 @@ class Faults:
     def _changes(self, actor: str) -> bool:
         """Whether it is a primary whose followers change."""
         service = self._system.service(actor) if actor.startswith("primary:") else None
-        relay = service.relay if service else None
-        return bool(relay and relay.core.members.following)
+        replicator = service.replicator if service else None
+        return bool(replicator and replicator.core.members.following)
 
     def _lacks_members(self, actor: str) -> bool:
         """Whether it is a follower that does not know yet who the others are."""
@@ -269,7 +269,7 @@ class Faults:
             return False
         self._note(f"{name} killed, its copy damaged")
         self._system.kill(name)
-        for file in sorted(service.place(service.config.directory).glob("generation-*/database")):
+        for file in sorted(service.path(service.config.directory).glob("generation-*/database")):
             size = file.stat().st_size
             with file.open("r+b") as pages:
                 for at in range(4096, size, 4096):

@@ -62,8 +62,8 @@ async def until(condition: Any, seconds: float = 60.0) -> None:
 def core_of(system: System, name: str = "shop") -> Any:
     """Return the core of a database's primary, or None if there is none yet."""
     service = system.service(primary_name(name))
-    relay = service.relay if service else None
-    return relay.core if relay else None
+    replicator = service.replicator if service else None
+    return replicator.core if replicator else None
 
 
 def elsewhere(system: System, name: str = "shop") -> list[Member]:

@@ -31,7 +31,7 @@ from raylite.actors.features.calls import process as function_process
 from raylite.actors.platform import log as event_log
 from raylite.actors.platform import machine
 from raylite.actors.replica import in_process
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
@@ -119,8 +119,8 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     in_process.this_boot = lambda: bytes(36)
     function_process.start = SimulatedChild
-    NearCopy.find = _found  # type: ignore[method-assign]
-    NearCopy.read = _read_and_released  # type: ignore[assignment, method-assign]
+    InProcessReplica.find = _found  # type: ignore[method-assign]
+    InProcessReplica.read = _read_and_released  # type: ignore[assignment, method-assign]
     directory = Path(
         tempfile.mkdtemp(prefix="raylite-", dir="/dev/shm" if os.path.isdir("/dev/shm") else None)
     )
@@ -183,10 +183,10 @@ def _slow_down_queries(seed: int) -> None:
     Tracer.start = start_slowly  # type: ignore[method-assign]
 
 
-_find, _read = NearCopy.find, NearCopy.read
+_find, _read = InProcessReplica.find, InProcessReplica.read
 
 
-def _found(place: Path, config: Any) -> NearCopy | None:
+def _found(place: Path, config: Any) -> InProcessReplica | None:
     """A copy on any node, for a program that runs on one: as if both were there."""
     for node in place.parents:
         for other in node.parent.glob("node-*") if node.name.startswith("node-") else ():
@@ -196,7 +196,7 @@ def _found(place: Path, config: Any) -> NearCopy | None:
 
 
 def _read_and_released(
-    copy: NearCopy, query: Query, seen: Bookmark | None, seconds: float = 1.0
+    copy: InProcessReplica, query: Query, seen: Bookmark | None, seconds: float = 1.0
 ) -> tuple[Execution, Bookmark] | None:
     """Here all processes are one, in which SQLite has one state of each file: no connection outlives its read."""
     try:

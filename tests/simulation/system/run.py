@@ -223,10 +223,10 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
     except Error as error:
         return str(error)
     service = system.service(primary_name(name))
-    relay = service.relay if service is not None else None
-    if relay is None or relay.core.leader is None:
+    replicator = service.replicator if service is not None else None
+    if replicator is None or replicator.core.leader is None:
         return f"{name} is not open"
-    core = relay.core
+    core = replicator.core
     if core.leader.conflicts:
         raise Violation(f"{name} reports data loss, but no disk was restored: {core.leader.conflicts}")
     if core.members.following:
@@ -238,7 +238,7 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
             return str(error)
         if not isinstance(held, m.Holding) or held.incarnation != member.incarnation:
             return f"{member.follower} does not hold {name}: {held}"
-        if held.tail.sequence < core.leader.confirmed.sequence:
+        if held.tail.sequence < core.leader.committed.sequence:
             return f"{member.follower} is behind in {name}"
     return ""
 

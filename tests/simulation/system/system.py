@@ -161,7 +161,9 @@ class System:
             joined.append(Member(name, answer.incarnation))
         self.members = Members(tuple(joined))
         for member in joined:
-            await self.told(around, member.follower, m.Found(REGISTRY_ID, member.incarnation, self.members))
+            await self.told(
+                around, member.follower, m.Bootstrap(REGISTRY_ID, member.incarnation, self.members)
+            )
         self.start_routing()
         self.start_registry()
 

@@ -79,13 +79,13 @@ async def send(system, call):
 def test_failing_calls_neither_undo_nor_rerun_the_others_of_their_commit(config):
     async def use(system, driver):
         database = await warm(driver)
-        before = core_of(system).confirmed.sequence
+        before = core_of(system).committed.sequence
         endings = ["return", "raise", "return", "rollback", "return", "abort"]
         found = await together(*(database.call(increment, *one) for one in enumerate(endings)))
         assert [found[0], *found[2:5]] == [1, 2, None, 3]
         assert (type(found[1]), type(found[5])) == (LookupError, ConstraintError)
         assert [runs[one] for one in enumerate(endings)] == [1] * len(endings)
-        assert core_of(system).confirmed.sequence == before + 1
+        assert core_of(system).committed.sequence == before + 1
         assert await counter(database) == 3
 
     used(use, config=config)
@@ -108,9 +108,9 @@ def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call
 
 def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call():
     async def use(system, driver):
-        database, limits.TOGETHER_BYTES = await warm(driver), 1000
+        database, limits.GROUP_COMMIT_BYTES = await warm(driver), 1000
         add = "UPDATE counter SET n = n + 1"
-        statements = (add, f"{add} -- {'x' * limits.TOGETHER_BYTES}", f"{add} RETURNING n")
+        statements = (add, f"{add} -- {'x' * limits.GROUP_COMMIT_BYTES}", f"{add} RETURNING n")
         found = await together(database.call(run_sql, *statements), database.call(increment, 0, "abort"))
         assert (found[0], type(found[1])) == ([(3,)], ConstraintError)
         assert (await counter(database), runs[statements]) == (3, 2)

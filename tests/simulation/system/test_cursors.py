@@ -33,14 +33,14 @@ def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
         cursors = system.service(primary_name("shop"))._cursors
         for disk in system.disks.values():
             disk.sync_seconds = 0.5
-        confirmation = core_of(system).leader.confirmation
+        commit_index = core_of(system).leader.commit_index
         write = asyncio.create_task(insert(database, 11))
-        await until(lambda: confirmation.unconfirmed)
+        await until(lambda: commit_index.uncommitted)
         opening = asyncio.create_task(database.prepare(ALL).stream())
         await until(cursors.any_open)
-        assert confirmation.unconfirmed, "the statement has read a write that has no quorum"
+        assert commit_index.uncommitted, "the statement has read a write that has no quorum"
         async with await opening as stream:
-            assert not confirmation.unconfirmed
+            assert not commit_index.uncommitted
             assert [row async for row in stream.rows()] == [*EXPECTED, (11,)]
         await write
 

@@ -30,7 +30,7 @@ from tests.unit.actors.writer.test_file import Copy
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Membership
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreFounded
+from raylite.actors.core.log_effects import StoreBootstrap
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.takeover import Takeover
@@ -77,14 +77,14 @@ def _founded_anew(patch: Patch) -> None:
         if base is not None:
             return self.rebase(base)
         self.index = LogIndex(self.index.base, members)
-        return [StoreFounded(members)]
+        return [StoreBootstrap(members)]
 
     adopt = Takeover._adopt  # pyright: ignore[reportPrivateUsage]
 
     def adopted(self: Takeover, now: float) -> Any:
         for member, one in self.promises.items():
-            known = min(one.confirmed, one.tail, key=lambda place: place.sequence)
-            self.promises[member] = msgspec.structs.replace(one, confirmed=known)
+            known = min(one.committed, one.tail, key=lambda place: place.sequence)
+            self.promises[member] = msgspec.structs.replace(one, committed=known)
         return adopt(self, now)
 
     patch.setattr(HeldLog, "found", found)
@@ -146,7 +146,7 @@ def _opens_the_file_once_more() -> None:
     """Two processes have the file open, so this one is no simulation."""
     with TemporaryDirectory() as folder, contextlib.closing(Copy(Path(folder) / "primary")) as copy:
         copy.write("CREATE TABLE t (a)")
-        primary_file.test_after_a_snapshot_nobody_else_copies_what_is_not_confirmed_into_the_file(
+        primary_file.test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(
             copy, Path(folder)
         )
 
@@ -171,7 +171,7 @@ def _waits_for_all_followers(patch: Patch) -> None:
     async def found(self: Enlistment, entry: Any) -> None:
         base = base_of(entry, entry.members)
         for one in entry.members.current:
-            message = m.Found(entry.database_id, one.incarnation, entry.members, base)
+            message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
             await self._found(one, message)  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(Enlistment, "found", found)

@@ -34,7 +34,7 @@ from raylite.policies.system import REGISTRY, primary_name
 
 
 def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
-    """A late `Found` message must not erase the log, or two more absent followers lose an acknowledged write."""
+    """A late `Bootstrap` message must not erase the log, or two more absent followers lose an acknowledged write."""
 
     async def scenario(system: System) -> None:
         await system.actors[REGISTRY].up.wait()
@@ -107,7 +107,7 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
 
 def test_membership_change_succeeds_while_write_queue_is_full() -> None:
     async def use(system: System, driver: Driver) -> None:
-        limits.WAITING_QUERIES, limits.TOGETHER_QUERIES = 128, 1
+        limits.WAITING_QUERIES, limits.GROUP_COMMIT_QUERIES = 128, 1
         database = await prepared(driver, "shop")
         core = core_of(system)
         node = system.actors[primary_name("shop")].node
@@ -232,7 +232,7 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
             held = [logs(follower)._logs[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
             assert {(one.base.sequence, one.index.tail) for one in held} == {(0, held[-1].index.tail)}
             assert held[-1].index.tail.sequence > 250
-            assert all(len(one.index.pieces) < 50 for one in held[3:])
+            assert all(len(one.index.chunks) < 50 for one in held[3:])
 
         await driver.start(use())
 
@@ -261,7 +261,7 @@ def test_database_opens_when_its_unreplicated_tail_is_lost() -> None:
         for process in paused[:2]:
             assert process is not None
             process.resume()
-        await until(lambda: core_of(system) and core_of(system).phase is Phase.CONFIRMING)
+        await until(lambda: core_of(system) and core_of(system).phase is Phase.COMMITTING)
         system.power_off(system.actors[alone.follower].node.name)
         for process in paused[2:]:
             assert process is not None

@@ -66,7 +66,9 @@ class World:
             members.append(Member(follower, joined.incarnation))
         founded = Members(tuple(members))
         for one in members:
-            await self.system.told(self.around, one.follower, m.Found(database_id, one.incarnation, founded))
+            await self.system.told(
+                self.around, one.follower, m.Bootstrap(database_id, one.incarnation, founded)
+            )
         directory = copy_directory(database_id, "primary")
         self.configs[name] = PrimaryConfig(database_id, name, founded, "enam", directory)
         await self.open(name)
@@ -129,13 +131,13 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         await world.rows("shop", "INSERT INTO t VALUES (zeroblob(200000))")
         await world.rest(2.0)
         primary = world.primary("shop")
-        assert all(world.log(one, "shop").confirmed == primary.position for one in range(5))
+        assert all(world.log(one, "shop").committed == primary.position for one in range(5))
         await asyncio.sleep(10)
         status = await world.call(HOST, "call_guest", "primary:shop", "status")
         await asyncio.sleep(1)
         assert (status.answering, status.problems) == (5, ())
-        assert primary.relay.is_idle
-        assert primary.relay.core.leader.window.size <= IDLE_WINDOW_BYTES
+        assert primary.replicator.is_idle
+        assert primary.replicator.core.leader.window.size <= IDLE_WINDOW_BYTES
         assert not world.seen
         assert primary.config.database_id not in world.reported
         await world.rows("shop")
@@ -150,7 +152,7 @@ def test_continuous_reads_keep_the_lease() -> None:
     async def use(world: World) -> None:
         for _ in range(10):
             await asyncio.sleep(0.5)
-            assert world.primary("shop").relay.core.leader.may_answer(world.system.loop.time())
+            assert world.primary("shop").replicator.core.leader.may_answer(world.system.loop.time())
             await world.rows("shop")
 
     hosted(use)
@@ -173,13 +175,13 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks() -> None:
         world.system.power_off("node-4")
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
-        assert world.primary("shop").relay.is_idle
+        assert world.primary("shop").replicator.is_idle
         assert (await world.call(HOST, "report", 0.0)).silent_followers == ("follower:4",)
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
         await until(lambda: world.seen)
         await asyncio.sleep(3)
-        assert world.log(4, "shop").confirmed == world.primary("shop").position
+        assert world.log(4, "shop").committed == world.primary("shop").position
         assert {one.database for _, one in world.seen} == {world.configs["shop"].database_id}
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 5
 
@@ -202,7 +204,7 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
         world.system.lose_disk("node-4")
-        core = world.primary("shop").relay.core
+        core = world.primary("shop").replicator.core
         await until(lambda: core.members != world.configs["shop"].members and not core.leader.heals)
         assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
 
@@ -219,7 +221,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
         type(world.primary("shop").registrar()).substitute = substitute
         await world.rest(3.0)
         world.system.power_off("node-4")
-        core = world.primary("shop").relay.core
+        core = world.primary("shop").replicator.core
         await until(lambda: core.members.current[4].follower == "follower:5")
 
     hosted(use)
@@ -241,7 +243,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         await world.open("shop")
         assert sum(isinstance(one, m.Promise) for _, one in world.seen) <= 5
         appends = [(name, one) for name, one in world.seen if isinstance(one, m.Append)]
-        assert sum(bool(first.pieces) for first in dict(reversed(appends)).values()) >= 3
+        assert sum(bool(first.chunks) for first in dict(reversed(appends)).values()) >= 3
 
     hosted(use, cold=True)
 
@@ -286,7 +288,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
         assert replica.position == system.actors["own"].service.position == world.primary("shop").position
-        assert world.primary("shop").relay.is_idle
+        assert world.primary("shop").replicator.is_idle
         assert not missed
         system.end("own")
         await world.close("shop")
@@ -343,8 +345,8 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest(3.0)
         assert primary.position != before
-        assert all(world.log(one, "shop").confirmed == primary.position for one in range(5))
-        assert primary.relay.is_idle
+        assert all(world.log(one, "shop").committed == primary.position for one in range(5))
+        assert primary.replicator.is_idle
 
     hosted(use)
 

@@ -141,7 +141,7 @@ def test_reports_never_end_a_guest_without_a_lease():
     async def use(system, driver):
         await created(driver, "a")
         entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
-        guest.relay.stop()  # its lease lapses
+        guest.replicator.stop()  # its lease lapses
         await asyncio.sleep(3 * limits.LEASE_SECONDS)
         assert not await ask(driver, "report_missing", "a")
         assert await ask(driver, "report_silent", [entry.database_id]) == ()

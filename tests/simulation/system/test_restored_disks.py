@@ -148,7 +148,7 @@ def test_ordinary_failover_does_not_wait_for_absent_followers():
 
 
 @pytest.mark.parametrize("evidence", ["cold storage", "copy"])
-def test_database_stays_closed_while_a_confirmed_entry_is_missing(evidence):
+def test_database_stays_closed_while_a_committed_entry_is_missing(evidence):
     async def case(shop):
         late = await shop.restore_one_disk(evidence=evidence)
         await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
@@ -178,7 +178,7 @@ def test_closed_database_is_not_moved_away_from_the_only_evidence():
     simulate(case)
 
 
-def test_operator_can_open_a_database_without_a_confirmed_entry():
+def test_operator_can_open_a_database_without_a_committed_entry():
     async def case(shop):
         await shop.restore_one_disk(evidence="cold storage")
         await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
@@ -332,9 +332,9 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
 @pytest.mark.parametrize("after_a_gap", [False, True])
 def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_a_gap):
     async def case(shop):
-        end = core_of(shop.system).confirmed
+        end = core_of(shop.system).committed
         if after_a_gap:
-            end = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty().place
+            end = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty().position
         entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty()
         Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
         await insert(shop.db, 2)

@@ -135,9 +135,9 @@ def test_wal_of_busy_database_is_bounded(stuck: bool) -> None:
             await insert(database, 0)
             checkpoint, wals = PrimaryFile.checkpoint, set[Path]()
 
-            def tried(self: PrimaryFile, confirmed: Bookmark) -> int:
+            def tried(self: PrimaryFile, committed: Bookmark) -> int:
                 wals.add(Path(f"{self.database}-wal"))
-                return size_of(wals) if stuck else checkpoint(self, confirmed)
+                return size_of(wals) if stuck else checkpoint(self, committed)
 
             PrimaryFile.checkpoint = tried  # type: ignore[method-assign]
             writing = asyncio.gather(
@@ -173,11 +173,11 @@ def test_failed_checkpoint_is_retried_without_writes() -> None:
         limits.WAL_CHECKPOINT_BYTES = 64 << 10
         database, checkpoint, sizes = await prepared(driver, "shop"), PrimaryFile.checkpoint, list[int]()
 
-        def tried(self: PrimaryFile, confirmed: Bookmark) -> int:
+        def tried(self: PrimaryFile, committed: Bookmark) -> int:
             if not sizes:
                 sizes.append(-1)
                 raise StorageFull(str(self.database), "once")
-            sizes.append(checkpoint(self, confirmed))
+            sizes.append(checkpoint(self, committed))
             return sizes[-1]
 
         PrimaryFile.checkpoint = tried  # type: ignore[method-assign]

@@ -22,7 +22,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.primary.replicator import Relay
+from raylite.actors.primary.replicator import Replicator
 from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.writer.file import PrimaryFile, Ran
@@ -113,7 +113,7 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
         slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", Tracer.repeat, list[int]()
-        together = PrimaryFile.run_together
+        together = PrimaryFile.commit_group
 
         def slow(self: Tracer, cursor: Any, statement: Statement) -> bool:
             if statement.sql == slow_sql:
@@ -125,7 +125,7 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
             return together(self, queries, seconds)
 
         Tracer.repeat = slow  # type: ignore[method-assign]
-        PrimaryFile.run_together = watched  # type: ignore[method-assign]
+        PrimaryFile.commit_group = watched  # type: ignore[method-assign]
         await asyncio.gather(
             *(database.prepare(slow_sql).run() if n == 5 else insert(database, n) for n in range(1, 11))
         )
@@ -142,15 +142,15 @@ def test_bug_in_a_callback_restarts_the_primary() -> None:
         database = await prepared(driver, "shop")
         for number in range(3):
             await insert(database, number)
-        finished = Relay.finished
+        finished = Replicator.finished
 
         def broken(*_: Any) -> Any:
-            Relay.finished = finished  # type: ignore[method-assign]
+            Replicator.finished = finished  # type: ignore[method-assign]
             raise RuntimeError("a fault that nobody knows of")
 
-        Relay.finished = broken  # type: ignore[method-assign, assignment]
+        Replicator.finished = broken  # type: ignore[method-assign, assignment]
         await insert(database, 3)
-        assert Relay.finished is finished
+        assert Replicator.finished is finished
         assert await rows(database) == [0, 1, 2, 3]
 
     used(use)
@@ -164,7 +164,7 @@ def test_concurrent_writes_have_independent_outcomes() -> None:
         await database.exec("CREATE TABLE u (n UNIQUE)")
         add = database.prepare("INSERT INTO u VALUES (?)")
         await asyncio.gather(add.bind(-1).run(), insert(database, 0))
-        undone, together = list[int](), PrimaryFile.run_together
+        undone, together = list[int](), PrimaryFile.commit_group
 
         def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[Ran]:
             assert all(query.mode is not Mode.SCRIPT for query in queries)
@@ -174,7 +174,7 @@ def test_concurrent_writes_have_independent_outcomes() -> None:
                 undone.append(len(queries))
                 raise
 
-        PrimaryFile.run_together = watched  # type: ignore[method-assign]
+        PrimaryFile.commit_group = watched  # type: ignore[method-assign]
         script = "INSERT INTO t VALUES (7)"
         await database.prepare(script).run()
         told = await asyncio.gather(
@@ -219,7 +219,7 @@ def test_commit_in_progress_is_not_reported_as_lost() -> None:
         await database.exec("CREATE TABLE u (n UNIQUE)")
         add = database.prepare("INSERT INTO u VALUES (?)")
         await add.bind(0).run()
-        limits.TOGETHER_QUERIES = 2
+        limits.GROUP_COMMIT_QUERIES = 2
         commit = WalReader.commit
 
         def slow(self: WalReader, frames: int) -> Commit:

@@ -35,7 +35,7 @@ def cold(tmp_path: Path) -> str:
     archive.found(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
-        archive.upload(log.start, log.pieces())
+        archive.upload(log.start, log.chunks())
     return address
 
 

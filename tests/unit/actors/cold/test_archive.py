@@ -89,12 +89,12 @@ def test_every_entry_can_be_restored_byte_for_byte(
         (),
     )
     for count in range(1, COUNT + 1):
-        assert restored(archive, log.place(count), tmp_path / "r") == log.entries[count - 1].image
+        assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
 
 
 def test_a_restore_also_tells_time_epochs_and_members(archive: Archive, log: Log, tmp_path: Path) -> None:
     upload(archive, log, [10, COUNT])
-    early = restore(archive, log.place(5), RealFiles(), tmp_path / "r")
+    early = restore(archive, log.position(5), RealFiles(), tmp_path / "r")
     assert (early.epochs, early.members, early.time_us) == (((1, 1),), None, log.entries[4].time_us)
     late = restore(archive, log.end, RealFiles(), tmp_path / "r")
     assert late.epochs == ((1, 1), (3, 11))
@@ -103,28 +103,28 @@ def test_a_restore_also_tells_time_epochs_and_members(archive: Archive, log: Log
 
 def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_path: Path) -> None:
     """The entry with 2.5 MB has three pieces; what ends inside of it does not count as held."""
-    large = next(n for n, one in enumerate(log.entries) if len(one.pieces) > 2)
+    large = next(n for n, one in enumerate(log.entries) if len(one.chunks) > 2)
     upload(archive, log, [large])
-    after = log.place(large)
-    for number, piece in enumerate(log.entries[large].pieces):
-        name = archive.upload(after, [piece])
+    after = log.position(large)
+    for number, chunk in enumerate(log.entries[large].chunks):
+        name = archive.upload(after, [chunk])
         held = archive.held()
         assert held is not None
-        last = number == len(log.entries[large].pieces) - 1
+        last = number == len(log.entries[large].chunks) - 1
         assert name.whole == last
-        assert held.newest.bookmark == log.place(large + last)
+        assert held.newest.bookmark == log.position(large + last)
         after = name.last
     upload(archive, log, [COUNT], large + 1)
     for count in (large, large + 1, COUNT):
-        assert restored(archive, log.place(count), tmp_path / "r") == log.entries[count - 1].image
+        assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
 
 
 def test_a_place_inside_an_entry_is_no_bookmark_to_restore(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
-    large = next(n for n, one in enumerate(log.entries) if len(one.pieces) > 2)
+    large = next(n for n, one in enumerate(log.entries) if len(one.chunks) > 2)
     upload(archive, log, [large])
-    inside = archive.upload(log.place(large), log.entries[large].pieces[:1]).last
+    inside = archive.upload(log.position(large), log.entries[large].chunks[:1]).last
     for _ in range(2):
         with pytest.raises(BookmarkError):
             restore(archive, inside, RealFiles(), tmp_path / "r")
@@ -148,10 +148,10 @@ def test_segments_that_overlap_are_one_log(
     held = archive.held()
     assert held is not None
     reached = max([*first, *second])
-    assert held.newest.bookmark == log.place(reached)
+    assert held.newest.bookmark == log.position(reached)
     path = tmp_path_factory.getbasetemp() / "overlap"
     for count in {1, reached, data.draw(st.integers(1, reached))}:
-        assert restored(archive, log.place(count), path) == log.entries[count - 1].image
+        assert restored(archive, log.position(count), path) == log.entries[count - 1].image
 
 
 def test_a_restore_begins_with_the_newest_snapshot_before_the_entry(archive: Archive, log: Log) -> None:
@@ -159,8 +159,8 @@ def test_a_restore_begins_with_the_newest_snapshot_before_the_entry(archive: Arc
     for count in (6, 12, 20):
         snapshot_at(archive, log, count)
     for count, base, steps in ((5, 0, 1), (6, 6, 0), (11, 6, 2), (12, 12, 0), (19, 12, 2), (COUNT, 20, 1)):
-        plan = archive.plan(log.place(count))
-        assert plan.manifest.state.bookmark == log.place(base)
+        plan = archive.plan(log.position(count))
+        assert plan.manifest.state.bookmark == log.position(base)
         assert len(plan.chain.steps) == steps
 
 
@@ -174,7 +174,7 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
     upload(archive, log, [10])
     forged = Bookmark(1, 5, log.start.history, bytes(12))
     for goal, reason in (
-        (log.place(11), "is not in this database's history"),
+        (log.position(11), "is not in this database's history"),
         (forged, "is not in this database's history"),
         (origin("another"), "belongs to another database"),
     ):
@@ -215,14 +215,14 @@ def test_a_chunk_that_is_known_to_be_damaged_is_written_anew(
     upload(archive, log, [10])
     first = snapshot_at(archive, log, 10)
     damage(store_of(archive), str(first.chunks[0].name))
-    archive.upload(log.place(10), log.entries[10].pieces)  # the entry that begins a reign: no page changes
+    archive.upload(log.position(10), log.entries[10].chunks)  # the entry that begins a reign: no page changes
     entry = log.entries[10]
     again = snapshot_at(archive, log, 11)
     assert again.chunks == first.chunks, "nobody told"
     archive.store.delete(str(again.state.name))
     again = snapshot_at(archive, log, 11, damaged={str(first.chunks[0].name)})
     assert again.chunks[0].name != first.chunks[0].name
-    assert restored(archive, log.place(11), tmp_path / "r") == entry.image
+    assert restored(archive, log.position(11), tmp_path / "r") == entry.image
 
 
 def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) -> None:
@@ -259,7 +259,7 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
 def archived(archive: Archive, log: Log) -> int:
     held = archive.held()
     assert held is not None
-    return next((n for n, one in enumerate(log.entries, 1) if one.place == held.newest.bookmark), 0)
+    return next((n for n, one in enumerate(log.entries, 1) if one.position == held.newest.bookmark), 0)
 
 
 def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: Log) -> None:
@@ -316,7 +316,7 @@ def test_a_restore_is_right_or_says_what_is_damaged(
     count = data.draw(st.integers(1, COUNT))
     path = tmp_path_factory.getbasetemp() / "damaged"
     with contextlib.suppress(Corrupt, BookmarkError):
-        assert restored(archive, log.place(count), path) == log.entries[count - 1].image
+        assert restored(archive, log.position(count), path) == log.entries[count - 1].image
 
 
 @pytest.mark.parametrize("what", ["manifest", "chunk", "segment"])
@@ -325,13 +325,13 @@ def test_a_restore_goes_round_what_is_damaged(archive: Archive, log: Log, tmp_pa
     upload(archive, log, [5, 10, COUNT])
     snapshot_at(archive, log, 6)
     newest = snapshot_at(archive, log, 12)
-    (second,) = (name for name, _ in archive.segments() if name.last == log.place(10))
+    (second,) = (name for name, _ in archive.segments() if name.last == log.position(10))
     name = {"manifest": newest.state.name, "chunk": newest.chunks[0].name, "segment": second}[what]
     damage(store_of(archive), str(name))
     if what == "segment":
         upload(archive, log, [9, 14], 5)
     for count in (8, 12, COUNT):
-        assert restored(archive, log.place(count), tmp_path / "r") == log.entries[count - 1].image
+        assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
 
 
 def test_a_damaged_last_segment_does_not_count_as_held(archive: Archive, log: Log) -> None:
@@ -339,7 +339,7 @@ def test_a_damaged_last_segment_does_not_count_as_held(archive: Archive, log: Lo
     damage(store_of(archive), str(last))
     held = archive.held()
     assert held is not None
-    assert held.newest.bookmark == log.place(10)
+    assert held.newest.bookmark == log.position(10)
     assert any(str(last) in one for one in held.problems)
     with pytest.raises(Corrupt, match="missing or corrupt"):
         held.check_whole()
@@ -355,7 +355,7 @@ def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log:
     archive.store.delete(str(names[1]))
     held = archive.held()
     assert held is not None
-    assert held.newest.bookmark == log.place(5)
+    assert held.newest.bookmark == log.position(5)
     assert any("has a gap after" in one for one in held.problems)
 
 
@@ -373,7 +373,7 @@ def test_what_is_damaged_under_a_segment_s_name_is_replaced(archive: Archive, lo
     upload(archive, log, [5])
     held = archive.held()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.place(5), ())
+    assert (held.newest.bookmark, held.problems) == (log.position(5), ())
 
 
 def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> None:
@@ -382,7 +382,7 @@ def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> No
         archive.store.put(f"databases/{DATABASE}/{name}", b"?")
     held = archive.held()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.place(5), ())
+    assert (held.newest.bookmark, held.problems) == (log.position(5), ())
 
 
 def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
@@ -390,7 +390,7 @@ def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
 ) -> None:
     """A rebuild from cold storage alone went on at entry 8; the dead primary's last upload had reached entry 12."""
     upload(archive, log, [8, 12])
-    rebuilt = Log(tmp_path / "rebuilt", start=log.place(8), image=log.entries[7].image)
+    rebuilt = Log(tmp_path / "rebuilt", start=log.position(8), image=log.entries[7].image)
     rebuilt.empty(65_539)
     rebuilt.fill(100)
     upload(archive, rebuilt, [2])
@@ -398,7 +398,7 @@ def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
     assert held is not None
     assert held.newest.bookmark == rebuilt.end
     assert restored(archive, rebuilt.end, tmp_path / "r") == rebuilt.image
-    assert restored(archive, log.place(11), tmp_path / "r") == log.entries[10].image, (
+    assert restored(archive, log.position(11), tmp_path / "r") == log.entries[10].image, (
         "it can still be looked at"
     )
     rebuilt.close()
@@ -443,7 +443,7 @@ def check_after_crash(archive: Archive, log: Log, done: list[str], path: Path) -
     assert reached >= counted
     assert held.problems == ()
     for count in {reached - reached // 2, reached} - {0}:
-        assert restored(archive, log.place(count), path) == log.entries[count - 1].image
+        assert restored(archive, log.position(count), path) == log.entries[count - 1].image
 
 
 def test_an_upload_is_not_done_before_it_was_read_back(archive: Archive, log: Log) -> None:
@@ -457,7 +457,7 @@ def test_an_upload_is_not_done_before_it_was_read_back(archive: Archive, log: Lo
         upload(archive, log, [5])
     store.fail = lambda _operation, _name: None
     assert [SegmentName.parse(one.name).last for one in store.list(f"databases/{DATABASE}/log")] == [
-        log.place(5)
+        log.position(5)
     ]
 
 
@@ -484,5 +484,5 @@ def test_what_the_store_keeps_damaged_is_noticed_before_it_counts(
     store.fail = lambda _operation, _name: None
     held = archive.held()
     assert held is not None
-    assert held.newest.bookmark == log.place(5)
+    assert held.newest.bookmark == log.position(5)
     assert held.manifest.state.bookmark == log.start

@@ -79,24 +79,24 @@ def reachable(pool: Pool, start: Bookmark) -> dict[bytes, Place]:
         for contents in pool.values():
             known = contents.after.digest in found
             for entry in contents.entries:
-                known = known or entry.place.digest in found
+                known = known or entry.position.digest in found
                 if known:
-                    found[entry.place.digest] = Place(entry.place, entry.last)
+                    found[entry.position.digest] = Place(entry.position, entry.last)
         if len(found) == before:
             return found
 
 
 def check(chain: Chain, pool: Pool) -> None:
     """Each step goes on where the one before it ended, inside its own segment."""
-    place = chain.start
+    position = chain.start
     for step in chain.steps:
-        assert step.after == place
+        assert step.after == position
         first, end = pool[step.segment].index(step.after), pool[step.segment].index(step.last)
         assert first is not None
         assert end is not None
         assert first < end
-        place = step.last
-    assert chain.end == place
+        position = step.last
+    assert chain.end == position
 
 
 @given(worlds())

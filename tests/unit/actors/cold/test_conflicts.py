@@ -77,7 +77,7 @@ def rescued(tmp_path):
     with Log(tmp_path / "log") as log:
         log.begin()
         log.grow(2, 100)
-        yield store, archive.upload(log.start, log.pieces(0, len(log.entries)))
+        yield store, archive.upload(log.start, log.chunks(0, len(log.entries)))
 
 
 def test_rescued_segment_is_kept_if_its_copy_is_missing(rescued):

@@ -47,9 +47,9 @@ def clock() -> float:
 @pytest.mark.parametrize("count", range(1, COUNT + 1))
 def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Path, count: int) -> None:
     before = objects(parent)
-    made = fork(parent, FORK, log.place(count), clock)
+    made = fork(parent, FORK, log.position(count), clock)
     archive = Archive(parent.store, FORK)
-    base = fork_base(FORK, log.place(count))
+    base = fork_base(FORK, log.position(count))
     assert made.state.bookmark == base
     assert restored(archive, base, tmp_path / "fork") == log.entries[count - 1].image
     added = objects(parent) - before
@@ -60,7 +60,7 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
 
 
 def test_parent_and_fork_go_their_ways(parent: Archive, log: Log, tmp_path: Path) -> None:
-    made = fork(parent, FORK, log.place(12), clock)
+    made = fork(parent, FORK, log.position(12), clock)
     archive = Archive(parent.store, FORK)
     own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[11].image)
     own.empty(1)
@@ -68,25 +68,25 @@ def test_parent_and_fork_go_their_ways(parent: Archive, log: Log, tmp_path: Path
     own.fill(50_000)
     upload(archive, own, [2, 3])
     for count in (1, 2, 3):
-        assert restored(archive, own.place(count), tmp_path / "r") == own.entries[count - 1].image
+        assert restored(archive, own.position(count), tmp_path / "r") == own.entries[count - 1].image
     assert restored(parent, log.end, tmp_path / "r") == log.image
     first = snapshot_at(archive, own, 3)
     assert first.tails == ()
     assert restored(archive, own.end, tmp_path / "r") == own.image
-    for goal, one in ((log.place(12), archive), (own.end, parent)):
+    for goal, one in ((log.position(12), archive), (own.end, parent)):
         with pytest.raises(BookmarkError, match="another database"):
             one.plan(goal)
     own.close()
 
 
 def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_path: Path) -> None:
-    made = fork(parent, FORK, log.place(12), clock)
+    made = fork(parent, FORK, log.position(12), clock)
     archive = Archive(parent.store, FORK)
     own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[11].image)
     own.empty(1)
     own.fill(100)
     upload(archive, own, [2])
-    second = fork(archive, "5ec0", own.place(2), clock)
+    second = fork(archive, "5ec0", own.position(2), clock)
     assert second.owners == {DATABASE, FORK}
     assert len(second.tails) == 2
     for owner in (DATABASE, FORK):
@@ -99,11 +99,11 @@ def test_a_fork_s_bookmarks_are_its_own_and_its_base_is_no_origin(log: Log) -> N
     base = fork_base(FORK, log.end)
     assert base.history == origin(FORK).history != log.end.history
     assert base > origin(FORK)
-    assert base.digest not in (origin(FORK).digest, fork_base(FORK, log.place(1)).digest)
+    assert base.digest not in (origin(FORK).digest, fork_base(FORK, log.position(1)).digest)
 
 
 def test_making_a_fork_again_gives_the_same(parent: Archive, log: Log) -> None:
-    assert fork(parent, FORK, log.place(9), clock) == fork(parent, FORK, log.place(9), clock)
+    assert fork(parent, FORK, log.position(9), clock) == fork(parent, FORK, log.position(9), clock)
 
 
 def test_what_is_not_held_cannot_be_forked(parent: Archive, log: Log) -> None:
@@ -116,14 +116,14 @@ def test_what_is_not_held_cannot_be_forked(parent: Archive, log: Log) -> None:
 def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> None:
     now = iter([0.0, COLD_RUN_SECONDS + 1])
     with pytest.raises(Unreachable, match="for a fork timed out after"):
-        fork(parent, FORK, log.place(9), lambda: next(now))
+        fork(parent, FORK, log.position(9), lambda: next(now))
     assert Archive(parent.store, FORK).held() is None
 
 
 def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archive, log: Log) -> None:
     store = parent.store
     assert isinstance(store, MemoryStore)
-    gone = str(parent.plan(log.place(9)).manifest.state.name)
+    gone = str(parent.plan(log.position(9)).manifest.state.name)
 
     def fail(operation: str, name: str) -> None:
         if operation == "put" and "/forks/" in name:
@@ -131,7 +131,7 @@ def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archiv
 
     store.fail = fail
     with pytest.raises(BookmarkError, match="no longer in this database's history in cold storage"):
-        fork(parent, FORK, log.place(9), clock)
+        fork(parent, FORK, log.position(9), clock)
     assert Archive(parent.store, FORK).held() is None
 
 
@@ -144,10 +144,10 @@ def test_cut_after_any_write_a_fork_is_there_whole_or_not_at_all(
         copy = store.copy()
         copy.crash_at = at
         with pytest.raises(Crash):
-            fork(Archive(copy, DATABASE), FORK, log.place(9), clock)
+            fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         copy.crash_at = None
         held = Archive(copy, FORK).held()
         assert (held is not None) == (at == 2)
-        made = fork(Archive(copy, DATABASE), FORK, log.place(9), clock)
+        made = fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         path = tmp_path / "r"
         assert restored(Archive(copy, FORK), made.state.bookmark, path) == log.entries[8].image

@@ -36,7 +36,7 @@ FORKED = Manifest(
     (Tail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
     "a bookmark",
 )  # fmt: skip
-PIECE = encode(Header(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), Pages((), ()))
+CHUNK = encode(Header(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), Pages((), ()))
 
 leaves = st.one_of(
     st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(), st.text(max_size=20),
@@ -112,7 +112,7 @@ def test_a_forged_manifest_is_damage_or_one_that_can_be(data: st.DataObject) -> 
 
 @given(st.data())
 def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.DataObject) -> None:
-    real = cut(DATABASE, START, [PIECE, encode(Header(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), Pages((), ()))])
+    real = cut(DATABASE, START, [CHUNK, encode(Header(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), Pages((), ()))])
     try:
         found, _ = decode_contents(forged(real.contents, SEGMENT_MAGIC, data), "here")
     except Corrupt:
@@ -123,7 +123,7 @@ def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.Da
 
 @pytest.mark.parametrize("database_id", ["", "a/b", "..", "x" * 200])
 def test_an_id_that_is_none_is_damage_wherever_it_stands(database_id: str) -> None:
-    place = origin(database_id)
+    position = origin(database_id)
     state = msgspec.structs.replace(FORKED.state, database_id=database_id)
     owned = msgspec.structs.replace(FORKED.chunks[0], database_id=database_id)
     for forgery in (
@@ -135,7 +135,7 @@ def test_an_id_that_is_none_is_damage_wherever_it_stands(database_id: str) -> No
         with pytest.raises(Corrupt):
             read_manifest(store, FORKED.state.name)
     with pytest.raises(Corrupt):
-        cut(database_id, place, [PIECE])
+        cut(database_id, position, [CHUNK])
 
 
 @given(st.binary(max_size=300))

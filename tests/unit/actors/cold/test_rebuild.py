@@ -46,8 +46,8 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Log]:
         yield made
 
 
-def place_of(rebuilt: Rebuilt) -> Bookmark:
-    return rebuilt_base(rebuilt, MEMBERS).place
+def position_of(rebuilt: Rebuilt) -> Bookmark:
+    return rebuilt_base(rebuilt, MEMBERS).position
 
 
 @pytest.mark.parametrize("snapshot", [0, 3])
@@ -59,19 +59,21 @@ def test_it_goes_on_behind_the_newest_entry_that_is_held_far_above_all_epochs(
     if snapshot:
         snapshot_at(archive, log, snapshot)
     found = rebuilt_of(archive)
-    assert (found.bookmark, found.time_us) == (str(log.place(10)), log.entries[9].time_us)
+    assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
     assert found.epoch == 5 + RECOVERY_EPOCHS
     begin_again(archive, found, new_run())
     base = rebuilt_base(found, MEMBERS)
-    assert (base.place.epoch, base.place.sequence) == (found.epoch, 11)
+    assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epochs == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
     held = archive.held()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (base.place, ())
-    assert restored(archive, base.place, tmp_path / "r") == log.entries[9].image
-    assert restored(archive, log.place(6), tmp_path / "r") == log.entries[5].image, "what was is still there"
+    assert (held.newest.bookmark, held.problems) == (base.position, ())
+    assert restored(archive, base.position, tmp_path / "r") == log.entries[9].image
+    assert restored(archive, log.position(6), tmp_path / "r") == log.entries[5].image, (
+        "what was is still there"
+    )
 
 
 def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: Log, tmp_path: Path) -> None:
@@ -80,14 +82,14 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     found = rebuilt_of(archive)
     begin_again(archive, found, new_run())
     upload(archive, log, [9, COUNT], 7)
-    late = Log(tmp_path / "late", start=log.place(7), image=log.entries[6].image)
+    late = Log(tmp_path / "late", start=log.position(7), image=log.entries[6].image)
     late.empty(found.epoch - 1)
-    archive.upload(log.place(7), late.pieces())
+    archive.upload(log.position(7), late.chunks())
     late.close()
     held = archive.held()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (place_of(found), ())
-    with Log(tmp_path / "own", start=place_of(found), image=log.entries[6].image) as own:
+    assert (held.newest.bookmark, held.problems) == (position_of(found), ())
+    with Log(tmp_path / "own", start=position_of(found), image=log.entries[6].image) as own:
         own.empty(found.epoch + 1)
         own.run("DELETE FROM t WHERE k > 1")
         upload(archive, own, [2])
@@ -102,17 +104,17 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         log.begin()
         log.fill(100)
         log.fill(3_000_000)
-        assert len(log.entries[3].pieces) > 2
+        assert len(log.entries[3].chunks) > 2
         archive = begun()
-        archive.upload(log.start, log.pieces(0, 3) + list(log.entries[3].pieces[:2]))
+        archive.upload(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
         found = rebuilt_of(archive)
-        assert found.bookmark == str(log.place(3))
+        assert found.bookmark == str(log.position(3))
         begin_again(archive, found, new_run())
         held = archive.held()
         assert held is not None
-        assert held.newest.bookmark == place_of(found)
-        assert restored(archive, place_of(found), tmp_path / "r") == log.entries[2].image
-        with Log(tmp_path / "own", start=place_of(found), image=log.entries[2].image) as own:
+        assert held.newest.bookmark == position_of(found)
+        assert restored(archive, position_of(found), tmp_path / "r") == log.entries[2].image
+        with Log(tmp_path / "own", start=position_of(found), image=log.entries[2].image) as own:
             own.empty(found.epoch + 1)
             own.fill(100)
             upload(archive, own, [2])
@@ -127,10 +129,10 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     upload(archive, log, [4])
     rescue = Rescue(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
-    assert rebuilt_of(Archive(rescue, DATABASE)).bookmark == str(log.place(9))
+    assert rebuilt_of(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
     held = archive.held()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.place(4), ())
+    assert (held.newest.bookmark, held.problems) == (log.position(4), ())
     store = archive.store
     assert isinstance(store, MemoryStore)
     for at in range(1, 4):
@@ -139,7 +141,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
             rescue.keep()
     store.crash_at = None
     rescue.keep()
-    assert restored(archive, log.place(9), tmp_path / "r") == log.entries[8].image
+    assert restored(archive, log.position(9), tmp_path / "r") == log.entries[8].image
     assert not store.list(rescue_folder(DATABASE))
 
 
@@ -154,7 +156,7 @@ def test_cut_after_any_write_the_next_attempt_holds_the_same(log: Log) -> None:
             assert at < 20
         held = Archive(store, DATABASE).held()
         assert held is not None
-        assert held.newest.bookmark == place_of(found)
+        assert held.newest.bookmark == position_of(found)
 
 
 def attempts(store: MemoryStore, found: Rebuilt) -> Iterator[int]:
@@ -177,10 +179,10 @@ def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> Non
     found = rebuilt_of(archive)
     assert found == Rebuilt(str(origin(DATABASE)), 0, (), RECOVERY_EPOCHS)
     begin_again(archive, found, new_run())
-    assert place_of(found).sequence == 1
+    assert position_of(found).sequence == 1
     held = archive.held()
     assert held is not None
-    assert held.newest.bookmark == place_of(found)
+    assert held.newest.bookmark == position_of(found)
 
 
 def test_a_log_without_the_snapshot_before_it_is_damage_and_no_empty_database(log: Log) -> None:
@@ -196,12 +198,12 @@ def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(lo
     archive = begun()
     upload(archive, log, [6])
     base = rebuilt_base(rebuilt_of(archive), MEMBERS)
-    history = History(base.place, base.epochs)
+    history = History(base.position, base.epochs)
     for count in range(1, 7):
-        history.check(log.place(count))
+        history.check(log.position(count))
     for count in range(7, COUNT + 1):
         with pytest.raises(BookmarkError, match="was lost when this database was rebuilt"):
-            history.check(log.place(count))
+            history.check(log.position(count))
     unknown = Bookmark(77, 400, log.start.history, bytes(12))
     with pytest.raises(BookmarkError, match="was lost"):
         history.check(unknown)
@@ -216,7 +218,7 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     first = rebuilt_of(archive)
     begin_again(archive, first, new_run())
     second = rebuilt_of(archive)
-    assert second.bookmark == str(place_of(first))
+    assert second.bookmark == str(position_of(first))
     assert second.epoch == first.epoch + RECOVERY_EPOCHS
     base = rebuilt_base(second, MEMBERS)
     assert [epoch for epoch, _ in base.epochs] == [1, 2, first.epoch, second.epoch]

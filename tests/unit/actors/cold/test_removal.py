@@ -70,12 +70,12 @@ class Family:
         upload(parent, log, [4, 9, COUNT])
         snapshot_at(parent, log, 7)
         self.ends: dict[str, tuple[Bookmark, bytes]] = {DATABASE: (log.end, log.image)}
-        self._fork(path, DATABASE, CHILD, log.place(11), log.entries[10].image)
+        self._fork(path, DATABASE, CHILD, log.position(11), log.entries[10].image)
         end, image = self.ends[CHILD]
         self._fork(path, CHILD, GRANDCHILD, end, image)
         stranger = Archive(self.store, OTHER)
         stranger.found(new_run())
-        stranger.upload(other.start, other.pieces())
+        stranger.upload(other.start, other.chunks())
         self.ends[OTHER] = (other.end, other.image)
         self.store.time += 2 * DAY
         self.store.writes = 0
@@ -233,7 +233,7 @@ def test_a_removal_and_a_fork_at_once_leave_a_whole_fork_or_none(
         store = family.store.copy()
         made.clear()
         over = not run_within(
-            store, partial(remove_now, store, DATABASE), partial(fork_now, store, log.place(5), made), at
+            store, partial(remove_now, store, DATABASE), partial(fork_now, store, log.position(5), made), at
         )
         if made[0]:
             (name, _) = Archive(store, "aaaa").snapshots()[0]
@@ -252,7 +252,7 @@ def test_a_fork_during_which_its_parent_is_removed_is_whole_or_none(
         store = family.store.copy()
         made.clear()
         over = not run_within(
-            store, partial(fork_now, store, log.place(5), made), partial(remove_now, store, DATABASE), at
+            store, partial(fork_now, store, log.position(5), made), partial(remove_now, store, DATABASE), at
         )
         if made[0]:
             (name, _) = Archive(store, "aaaa").snapshots()[0]
@@ -458,7 +458,7 @@ def test_clone_does_not_remove_a_database_that_the_original_still_writes(tmp_pat
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        Archive(world.store, OTHER).upload(other.start, other.pieces())
+        Archive(world.store, OTHER).upload(other.start, other.chunks())
         before = of(world.store, OTHER)
         await world.look()
         assert of(world.store, OTHER) == before

@@ -75,7 +75,9 @@ def archive(log: Log) -> Archive:
 
 def image_source(log: Log, count: int) -> ImagePages:
     entry = log.entries[count - 1]
-    return ImagePages(State(DATABASE, entry.place, entry.time_us, len(entry.image) // PAGE_SIZE), entry.image)
+    return ImagePages(
+        State(DATABASE, entry.position, entry.time_us, len(entry.image) // PAGE_SIZE), entry.image
+    )
 
 
 # Files
@@ -109,7 +111,7 @@ def test_a_restored_file_is_synced_whole_and_replaces_what_was_there(
     path = tmp_path / "r"
     path.write_bytes(b"left over" * 100_000)
     files = Failing()
-    restore(archive, log.place(9), files, path)
+    restore(archive, log.position(9), files, path)
     assert path.read_bytes() == log.entries[8].image
     assert files.synced == [len(log.entries[8].image)]
 
@@ -167,7 +169,7 @@ def test_a_restore_that_is_cut_leaves_no_file_that_looks_damaged(
 
 
 def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log, tmp_path: Path) -> None:
-    restored(archive, log.place(6), tmp_path / "r")
+    restored(archive, log.position(6), tmp_path / "r")
     connection = connect(str(tmp_path / "r"), apsw.SQLITE_OPEN_READWRITE)
     assert list(connection.execute("SELECT k, length(x) FROM t")) == [
         (1, 60_000),
@@ -226,7 +228,7 @@ def test_a_file_that_is_not_of_its_state_s_size_is_refused(log: Log, tmp_path: P
 
 def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, tmp_path: Path) -> None:
     """So snapshots need nothing of the writer: cold storage makes them out of itself."""
-    state = restore(archive, log.place(10), RealFiles(), tmp_path / "r")
+    state = restore(archive, log.position(10), RealFiles(), tmp_path / "r")
     with FilePages(tmp_path / "r", state) as pages:
         made = archive.snapshot(pages, new_run())
     assert made.state == state
@@ -238,14 +240,14 @@ def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, t
 
 def test_a_past_is_built_once_and_then_found(archive: Archive, log: Log, tmp_path: Path) -> None:
     past = Past(tmp_path / "past", RealFiles(), lambda: 1000.0)
-    path = past.file(archive, log.place(6))
+    path = past.file(archive, log.position(6))
     assert path.read_bytes() == log.entries[5].image
     store = archive.store
     assert isinstance(store, MemoryStore)
     store.fail = lambda _operation, _name: Unreachable("cold storage", "cut")
-    assert past.file(archive, log.place(6)) == path
+    assert past.file(archive, log.position(6)) == path
     with pytest.raises(Unreachable):
-        past.file(archive, log.place(7))
+        past.file(archive, log.position(7))
 
 
 def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
@@ -257,11 +259,11 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     paths: dict[int, Path] = {}
     for count in (3, 4, 3, 2):
         now[0] += 1
-        paths[count] = past.file(archive, log.place(count))
+        paths[count] = past.file(archive, log.position(count))
     assert paths[3].exists()
     assert not paths[4].exists()
     tiny = Past(tmp_path / "past", RealFiles(), lambda: now[0], 1)
-    assert tiny.file(archive, log.place(5)).exists(), "what was asked for stays"
+    assert tiny.file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
     forget(tmp_path / "past", "another")
     assert len(os.listdir(tmp_path / "past")) == 1
@@ -280,14 +282,14 @@ def test_states_that_nobody_reads_make_room_for_the_one_that_is_asked_for(
     size = max(len(log.entries[count - 1].image) for count in (3, 4))
     disk, now = Disk(size + 4 * PAGE_SIZE), [1000.0]
     past = Past(tmp_path / "past", disk, lambda: now[0])
-    past.file(archive, log.place(3))
+    past.file(archive, log.position(3))
     with pytest.raises(StorageFull):
-        past.file(archive, log.place(4))
+        past.file(archive, log.position(4))
     now[0] += 100.0
-    assert past.file(archive, log.place(4)).read_bytes() == log.entries[3].image
+    assert past.file(archive, log.position(4)).read_bytes() == log.entries[3].image
     disk.room = 0
     with pytest.raises(StorageFull):
-        past.file(archive, log.place(12))
+        past.file(archive, log.position(12))
 
 
 def test_what_was_left_half_built_goes_and_is_never_handed_out(
@@ -296,13 +298,13 @@ def test_what_was_left_half_built_goes_and_is_never_handed_out(
     now = 10_000.0
     past = Past(tmp_path / "past", RealFiles(), lambda: now)
     with pytest.raises(StorageFull):
-        Past(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.place(6))
+        Past(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.position(6))
     assert os.listdir(tmp_path / "past") == []
     for name, age in (("old", COLD_LEFTOVER_SECONDS + 1), ("young", 1.0)):
         leftover = tmp_path / "past" / f"{name}.making"
         leftover.write_bytes(b"half")
         os.utime(leftover, (now - age, now - age))
-    assert integrity(past.file(archive, log.place(6))) == "ok"
+    assert integrity(past.file(archive, log.position(6))) == "ok"
     assert (tmp_path / "past" / "young.making").exists()
     assert not (tmp_path / "past" / "old.making").exists()
 
@@ -313,19 +315,19 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
     archive = begun()
     upload(archive, log, [3, 5])
     directory = Directory.claim(tmp_path / "copy", 0)
-    generation = advance_to(archive, Generation.begin(directory, DATABASE), log.place(3))
+    generation = advance_to(archive, Generation.begin(directory, DATABASE), log.position(3))
     generation.set_goal(log.end)
     assert advance(archive, generation) is generation
-    assert (generation.certain, generation.goal) == (log.place(5), log.end)
+    assert (generation.certain, generation.goal) == (log.position(5), log.end)
     directory.release()
 
 
 def test_another_database_s_bookmark_gives_no_file(archive: Archive, log: Log, tmp_path: Path) -> None:
     past = Past(tmp_path / "past", RealFiles(), lambda: 1000.0)
-    past.file(archive, log.place(6))
+    past.file(archive, log.position(6))
     other = Archive(archive.store, "07e2")
     with pytest.raises(BookmarkError, match="another database"):
-        past.file(other, log.place(6))
+        past.file(other, log.position(6))
 
 
 # On real stores
@@ -350,9 +352,9 @@ def test_a_whole_life_on_a_real_store(
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
-        assert restored(again, log.place(count), tmp_path / "r") == log.entries[count - 1].image
-        assert find(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.place(count)
-    made = fork(again, "f02c", log.place(9), lambda: 0.0)
+        assert restored(again, log.position(count), tmp_path / "r") == log.entries[count - 1].image
+        assert find(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(count)
+    made = fork(again, "f02c", log.position(9), lambda: 0.0)
     image = restored(Archive(store, "f02c"), made.state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
     swept = Retention(again, store.now).sweep()
@@ -387,7 +389,7 @@ def test_power_lost_at_any_write_of_a_restore_leaves_the_archive_and_the_next_at
 ) -> None:
     """What is at the path until it returns counts for nothing, so nothing else is asked of it."""
     path = Path("/restored")
-    goal = log.place(len(log.entries) - 1)
+    goal = log.position(len(log.entries) - 1)
     whole = Disk()
     expected = restore(archive, goal, whole, path)
     for step in range(1, whole.steps + 1):

@@ -80,12 +80,12 @@ def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None
     archive = Archive(store, DATABASE)
     for day in range(DAYS - days + 1, DAYS + 1, 4):
         count = day * PER_DAY
-        assert restored(archive, log.place(count), path) == log.entries[count - 1].image
+        assert restored(archive, log.position(count), path) == log.entries[count - 1].image
         found = find(archive, log.entries[count - 1].time_us, NOW_US)
-        assert found.bookmark == log.place(count)
+        assert found.bookmark == log.position(count)
     for count in (1, 9, 21):
         try:
-            image = restored(archive, log.place(count), path)
+            image = restored(archive, log.position(count), path)
         except BookmarkError:
             continue
         assert image == log.entries[count - 1].image
@@ -98,13 +98,13 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
     archive = Archive(store, DATABASE)
     # On day 45 the snapshot of day 15 is 30 days and a bit old; that of day 20 is not.
     assert swept.kept_from == str(archive.snapshots()[0][0])
-    assert archive.snapshots()[0][0].bookmark == log.place(15 * PER_DAY)
+    assert archive.snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
     assert (swept.snapshots, swept.segments, swept.problem) == (3, 15, "")
     assert len(archive.segments()) == DAYS - 15
-    assert span(archive).oldest.bookmark == log.place(15 * PER_DAY)
+    assert span(archive).oldest.bookmark == log.position(15 * PER_DAY)
     check_kept(store, log, tmp_path / "r")
     with pytest.raises(BookmarkError):
-        archive.plan(log.place(20))
+        archive.plan(log.position(20))
 
 
 def test_a_second_sweep_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
@@ -230,7 +230,7 @@ def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
 
 def test_a_manifest_that_cannot_be_read_keeps_all_chunks(store: MemoryStore, log: Log) -> None:
     """Nobody knows which it names. Here it is a fork's."""
-    made = fork(Archive(store, DATABASE), FORK, log.place(80), lambda: 0.0)
+    made = fork(Archive(store, DATABASE), FORK, log.position(80), lambda: 0.0)
     store.change(str(made.state.name), b"damaged")
     chunks = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
     swept = retention(store).sweep()
@@ -245,7 +245,7 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     goal = 11 * PER_DAY + 1
-    made = fork(Archive(store, DATABASE), FORK, log.place(goal), lambda: 0.0)
+    made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
     swept = retention(store).sweep()
     assert (swept.snapshots, swept.segments) == (3, 15 - 2)
     path = tmp_path / "r"
@@ -258,7 +258,7 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
 
 def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Log, tmp_path: Path) -> None:
     goal = 11 * PER_DAY
-    made = fork(Archive(store, DATABASE), FORK, log.place(goal), lambda: 0.0)
+    made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
     own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[goal - 1].image)
     own.run("UPDATE t SET x = 'all is new'")
     archive = Archive(store, FORK)
@@ -298,7 +298,9 @@ def test_a_sweep_and_a_fork_at_once_leave_a_whole_fork_or_none(
     made: list[bool] = []
     for at in range(200):
         store = lived.copy()
-        sweep, branch = (partial(job, store) for job in (sweep_now, partial(fork_now, log.place(goal), made)))
+        sweep, branch = (
+            partial(job, store) for job in (sweep_now, partial(fork_now, log.position(goal), made))
+        )
         begun = run_within(store, *((sweep, branch) if outer == "sweep" else (branch, sweep)), at)
         if made.pop():
             (name, _) = Archive(store, FORK).snapshots()[0]
@@ -329,7 +331,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_sweep_keeps_what_its_parent_give
 ) -> None:
     """Between the sweep's look at the pins and its look at the fork's manifests, that fork is forked and moves on."""
     goal = 11 * PER_DAY
-    made = fork(Archive(store, DATABASE), FORK, log.place(goal), lambda: 0.0)
+    made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
     store.time += COLD_GRACE_SECONDS + 1
 
     def move_on(operation: str, name: str) -> None:
@@ -354,7 +356,7 @@ def test_cut_after_any_delete_all_that_is_kept_can_be_restored(
     lived: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     whole = lived.copy()
-    fork(Archive(whole, DATABASE), FORK, log.place(23), lambda: 0.0)
+    fork(Archive(whole, DATABASE), FORK, log.position(23), lambda: 0.0)
     begun = whole.copy()
     retention(whole).sweep()
     deletes = len(begun.objects) - len(whole.objects)

@@ -37,7 +37,7 @@ bookmarks = st.builds(
 )
 
 
-def piece(epoch: int, sequence: int, number: int, *, last: bool, time_us: int, pages: int = 1) -> bytes:
+def chunk(epoch: int, sequence: int, number: int, *, last: bool, time_us: int, pages: int = 1) -> bytes:
     header = Header(Kind.WRITE, last, epoch, sequence, number, time_us, 64 if pages else 0, pages)
     return encode(header, Pages(range(1, pages + 1), [bytes([sequence % 256]) * 64] * pages))
 
@@ -49,15 +49,15 @@ def stretches(draw: st.DrawFn) -> tuple[Bookmark, list[bytes]]:
     epoch, sequence, number, time_us = draw(st.integers(1, 5)), draw(st.integers(0, 9)), 0, 0
     after = Bookmark(epoch, sequence, start.history, draw(_DIGESTS))
     whole = True
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     for _ in range(draw(st.integers(1, 12))):
         if whole:
             epoch, sequence, number = epoch + draw(st.integers(0, 1)), sequence + 1, 0
         whole, time_us = draw(st.booleans()), time_us + draw(st.integers(0, 3))
         pages = draw(st.sampled_from([0, 1, 2, 5000]))
-        pieces.append(piece(epoch, sequence, number, last=whole, time_us=time_us, pages=pages))
+        chunks.append(chunk(epoch, sequence, number, last=whole, time_us=time_us, pages=pages))
         number += 1
-    return after, pieces
+    return after, chunks
 
 
 @pytest.fixture(scope="module")
@@ -67,18 +67,18 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Segment, l
     log.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
     log.fill(10)
     log.fill(20)
-    yield cut(DATABASE, log.start, log.pieces()), log.pieces()
+    yield cut(DATABASE, log.start, log.chunks()), log.chunks()
     log.close()
 
 
 @given(stretches())
 def test_what_is_cut_is_read_back_and_verified(stretch: tuple[Bookmark, list[bytes]]) -> None:
-    after, pieces = stretch
-    segment = cut(DATABASE, after, pieces)
+    after, chunks = stretch
+    segment = cut(DATABASE, after, chunks)
     contents, found = decode(segment.data, "here")
-    assert found == pieces
+    assert found == chunks
     assert contents == segment.contents
-    assert [one.place for one in contents.entries] == [one.place for one in describe_all(after, pieces)]
+    assert [one.position for one in contents.entries] == [one.position for one in describe_all(after, chunks)]
     assert SegmentName.parse(str(segment.name)) == segment.name
 
 
@@ -86,20 +86,20 @@ def test_what_is_cut_is_read_back_and_verified(stretch: tuple[Bookmark, list[byt
 def test_a_reader_begins_and_ends_anywhere_and_reads_no_more_than_that(
     stretch: tuple[Bookmark, list[bytes]], data: st.DataObject
 ) -> None:
-    after, pieces = stretch
-    segment = cut(DATABASE, after, pieces)
+    after, chunks = stretch
+    segment = cut(DATABASE, after, chunks)
     store = MemoryStore()
     store.put(str(segment.name), segment.data)
-    first = data.draw(st.integers(0, len(pieces)))
-    end = data.draw(st.integers(first, len(pieces)))
-    places = [after, *(one.place for one in segment.contents.entries)]
+    first = data.draw(st.integers(0, len(chunks)))
+    end = data.draw(st.integers(first, len(chunks)))
+    positions = [after, *(one.position for one in segment.contents.entries)]
     reader = SegmentReader(store)
-    assert list(reader.pieces(segment.name, places[first], places[end])) == pieces[first:end]
+    assert list(reader.chunks(segment.name, positions[first], positions[end])) == chunks[first:end]
     assert reader.contents(segment.name) == segment.contents
     assert store.read_bytes <= len(segment.data) + (64 << 10)
     if first < end:
         with pytest.raises(Corrupt):
-            list(reader.pieces(segment.name, places[end], places[first]))
+            list(reader.chunks(segment.name, positions[end], positions[first]))
 
 
 def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) -> None:
@@ -107,43 +107,43 @@ def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) ->
     log.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
     for _ in range(12):
         log.fill(500_000)
-    segment = cut(DATABASE, log.start, log.pieces())
+    segment = cut(DATABASE, log.start, log.chunks())
     log.close()
     store = MemoryStore()
     store.put(str(segment.name), segment.data)
-    found = list(SegmentReader(store).pieces(segment.name, log.entries[-2].place, log.end))
-    assert found == list(log.entries[-1].pieces)
+    found = list(SegmentReader(store).chunks(segment.name, log.entries[-2].position, log.end))
+    assert found == list(log.entries[-1].chunks)
     assert store.read_bytes < 1_000_000 < len(segment.data) / 5
 
 
 @given(stretches(), st.integers(0, 11))
-def test_pieces_that_do_not_follow_each_other_are_no_segment(
+def test_chunks_that_do_not_follow_each_other_are_no_segment(
     stretch: tuple[Bookmark, list[bytes]], gap: int
 ) -> None:
-    after, pieces = stretch
-    far = piece(1, 50, 0, last=True, time_us=99)
+    after, chunks = stretch
+    far = chunk(1, 50, 0, last=True, time_us=99)
     with pytest.raises(Corrupt):
-        cut(DATABASE, after, [*pieces[:gap], far, *pieces[gap:]])
+        cut(DATABASE, after, [*chunks[:gap], far, *chunks[gap:]])
     with pytest.raises(Corrupt):
         cut(DATABASE, after, [])
 
 
 def test_no_flipped_bit_passes(small: tuple[Segment, list[bytes]]) -> None:
-    segment, pieces = small
+    segment, chunks = small
     for at in range(len(segment.data)):
         damaged = bytearray(segment.data)
         damaged[at] ^= 1 << at % 8
         with pytest.raises(Corrupt):
             decode(bytes(damaged), "here")
-        assert read_all(segment.name, bytes(damaged)) in (None, pieces)
+        assert read_all(segment.name, bytes(damaged)) in (None, chunks)
 
 
 def test_no_shortened_and_no_longer_segment_passes(small: tuple[Segment, list[bytes]]) -> None:
-    segment, pieces = small
+    segment, chunks = small
     for size in range(len(segment.data)):
         with pytest.raises(Corrupt):
             decode(segment.data[:size], "here")
-        assert read_all(segment.name, segment.data[:size]) in (None, pieces)
+        assert read_all(segment.name, segment.data[:size]) in (None, chunks)
     for more in (b"\0", segment.data):
         with pytest.raises(Corrupt):
             decode(segment.data + more, "here")
@@ -154,7 +154,7 @@ def read_all(name: SegmentName, data: bytes) -> list[bytes] | None:
     store = MemoryStore()
     store.put(str(name), data)
     try:
-        return list(SegmentReader(store).pieces(name, name.after, name.last))
+        return list(SegmentReader(store).chunks(name, name.after, name.last))
     except Corrupt:
         return None
 
@@ -174,7 +174,7 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
     small: tuple[Segment, list[bytes]], data: st.DataObject
 ) -> None:
     """Whoever can write an object can give it checksums; what is read must still be the log, or damage."""
-    segment, pieces = small
+    segment, chunks = small
     contents = segment.contents
     index = data.draw(st.integers(0, len(contents.entries) - 1))
     field = data.draw(st.sampled_from(["number", "time_us", "database_pages", "block", "offset", "size"]))
@@ -188,7 +188,7 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
         _, found = decode(forged + codec.check(forged), "here")
     except Corrupt:
         return
-    assert (entry, found) == (contents.entries[index], pieces)
+    assert (entry, found) == (contents.entries[index], chunks)
 
 
 @given(st.binary(max_size=200))
@@ -215,10 +215,10 @@ def test_an_envelope_of_a_later_version_is_refused(small: tuple[Segment, list[by
         codec.unseal(MAGIC, bytes(flipped), Contents, "here")
 
 
-def test_piece_of_a_later_version_is_not_taken_for_damage():
+def test_chunk_of_a_later_version_is_not_taken_for_damage():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.core.chunk.VERSION", 9)
-        later = cut(DATABASE, origin(DATABASE), [b"\x09" + piece(1, 1, 0, last=True, time_us=1)[1:]])
+        later = cut(DATABASE, origin(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]])
     with pytest.raises(UnsupportedVersion, match="version 9"):
         decode(later.data, "here")
 
@@ -243,7 +243,7 @@ def test_names_of_segments_are_read_as_they_were_written(
 
 @given(bookmarks, bookmarks)
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
-    first, second = (str(SnapshotName(DATABASE, place, 7)) for place in (one, other))
+    first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))
     assert (first < second) == (one < other) or one == other
     prefix = f"{folder(DATABASE)}/snapshots/{from_sequence(one)}"
     assert prefix < first

@@ -83,7 +83,7 @@ def test_an_hour_has_all_that_makes_it_hard(hour: Hour) -> None:
     assert len(set(times)) < len(times), "some entries have the same time"
     assert len(hour.archive.snapshots()) > 3
     assert len(hour.archive.segments()) > 10
-    assert len({one.place.epoch for one in hour.log.entries}) > 1
+    assert len({one.position.epoch for one in hour.log.entries}) > 1
 
 
 @pytest.mark.parametrize("block", range(4))
@@ -91,7 +91,7 @@ def test_a_hundred_bookmarks_show_what_the_model_has(hour: Hour, tmp_path: Path,
     chance = random.Random(SEED + block)
     for _ in range(25):
         entry = hour.log.entries[chance.randrange(ENTRIES)]
-        assert restored(hour.archive, entry.place, tmp_path / "past") == entry.image
+        assert restored(hour.archive, entry.position, tmp_path / "past") == entry.image
 
 
 def test_a_hundred_times_find_the_newest_entry_that_is_not_later(hour: Hour) -> None:
@@ -102,7 +102,7 @@ def test_a_hundred_times_find_the_newest_entry_that_is_not_later(hour: Hour) -> 
     for time_us in times:
         expected = [one for one in entries if one.time_us <= time_us][-1]
         found = find(hour.archive, time_us, NOW_US)
-        assert (found.bookmark, found.time_us) == (expected.place, expected.time_us)
+        assert (found.bookmark, found.time_us) == (expected.position, expected.time_us)
 
 
 def test_a_time_before_all_that_is_kept_is_refused_with_what_is_kept(hour: Hour) -> None:
@@ -114,8 +114,8 @@ def test_a_time_before_all_that_is_kept_is_refused_with_what_is_kept(hour: Hour)
 
 def test_the_span_is_from_the_first_entry_to_the_last(hour: Hour) -> None:
     found = span(hour.archive)
-    assert found.oldest.bookmark == hour.log.entries[0].place
-    assert found.newest.bookmark == hour.log.entries[-1].place
+    assert found.oldest.bookmark == hour.log.entries[0].position
+    assert found.newest.bookmark == hour.log.entries[-1].position
 
 
 def test_what_has_no_archive_has_no_times() -> None:

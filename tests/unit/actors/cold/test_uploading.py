@@ -33,7 +33,7 @@ T = TypeVar("T")
 START = origin(DATABASE)
 
 
-def place(sequence: int) -> Bookmark:
+def position(sequence: int) -> Bookmark:
     return Bookmark(1, sequence, START.history, sequence.to_bytes(12, "big"))
 
 
@@ -41,7 +41,7 @@ def looked() -> Uploading:
     """Uploads of a database of which nothing waits."""
     core = Uploading()
     assert core.begin(0.0) == Look()
-    core.found(place(5), place(5), 0, 0.0)
+    core.found(position(5), position(5), 0, 0.0)
     return core
 
 
@@ -50,31 +50,31 @@ def looked() -> Uploading:
 
 def test_first_it_finds_out_what_is_held() -> None:
     core = Uploading()
-    core.confirmed(10, 0.0)
+    core.committed(10, 0.0)
     assert core.begin(0.0) == Look()
     assert core.begin(100.0) is None, "one attempt at a time"
-    core.found(place(5), place(5), 10, 0.0)
-    assert core.held == place(5)
+    core.found(position(5), position(5), 10, 0.0)
+    assert core.held == position(5)
 
 
 def test_little_waits_for_its_time_and_much_for_nothing() -> None:
     core = looked()
     assert core.next_at() is None
-    core.confirmed(10, 3.0)
-    core.confirmed(10, 9.0)
+    core.committed(10, 3.0)
+    core.committed(10, 9.0)
     assert core.begin(2.9 + COLD_SEGMENT_SECONDS) is None
-    assert core.begin(3.0 + COLD_SEGMENT_SECONDS) == Cut(place(5), COLD_SEGMENT_BYTES)
-    core.uploaded(place(7), place(7), 20, drained=True)
-    core.confirmed(COLD_SEGMENT_BYTES, 20.0)
-    assert core.begin(20.0) == Cut(place(7), COLD_SEGMENT_BYTES)
+    assert core.begin(3.0 + COLD_SEGMENT_SECONDS) == Cut(position(5), COLD_SEGMENT_BYTES)
+    core.uploaded(position(7), position(7), 20, drained=True)
+    core.committed(COLD_SEGMENT_BYTES, 20.0)
+    assert core.begin(20.0) == Cut(position(7), COLD_SEGMENT_BYTES)
 
 
 def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core = looked()
-    core.confirmed(10, 0.0)
+    core.committed(10, 0.0)
     core.begin(10.0)
-    core.confirmed(30, 12.0)
-    core.uploaded(place(6), place(6), 10, drained=True)
+    core.committed(30, 12.0)
+    core.uploaded(position(6), position(6), 10, drained=True)
     assert core.state(13.0).waiting_bytes == 30
     assert core.state(13.0).waiting_seconds == 1.0
     assert core.next_at() == 12.0 + COLD_SEGMENT_SECONDS
@@ -82,26 +82,26 @@ def test_what_comes_during_an_upload_waits_from_then_on() -> None:
 
 def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core = looked()
-    core.confirmed(COLD_SEGMENT_BYTES + 10, 0.0)
+    core.committed(COLD_SEGMENT_BYTES + 10, 0.0)
     core.begin(20.0)
-    core.uploaded(place(6), None, COLD_SEGMENT_BYTES, drained=False)
-    assert core.held == place(5), "no entry is whole yet"
-    assert core.begin(20.0) == Cut(place(6), COLD_SEGMENT_BYTES)
+    core.uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
+    assert core.held == position(5), "no entry is whole yet"
+    assert core.begin(20.0) == Cut(position(6), COLD_SEGMENT_BYTES)
     assert core.state(20.0).waiting_bytes == 10
 
 
 def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
     core = looked()
-    core.confirmed(1000, 0.0)
+    core.committed(1000, 0.0)
     core.begin(10.0)
-    core.uploaded(place(6), place(6), 100, drained=True)
+    core.uploaded(position(6), position(6), 100, drained=True)
     assert core.state(10.0).waiting_bytes == 0
     assert core.next_at() is None
 
 
 def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() -> None:
     core = looked()
-    core.confirmed(10, 0.0)
+    core.committed(10, 0.0)
     now, waits = 10.0, list[float]()
     for number in range(12):
         assert core.begin(now) is not None
@@ -113,39 +113,39 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
         now = at
         if number % 2:
             assert core.begin(now) == Look(), "the failed attempt may have left something"
-            core.found(place(5), place(5), 10, now)
+            core.found(position(5), position(5), 10, now)
     assert waits[:4] == [COLD_RETRY_SECONDS * 2**n for n in range(4)]
     assert waits[-1] == COLD_LONGEST_RETRY_SECONDS
-    assert core.begin(now) == Cut(place(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
+    assert core.begin(now) == Cut(position(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
     assert core.state(now).problem == "the disk is on fire", "it answers, but it has taken nothing yet"
-    core.uploaded(place(6), place(6), 10, drained=True)
+    core.uploaded(position(6), position(6), 10, drained=True)
     assert core.state(now).problem == ""
 
 
 def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
     core = looked()
-    core.confirmed(COLD_WAITING_BYTES, 0.0)
+    core.committed(COLD_WAITING_BYTES, 0.0)
     core.begin(0.0)
     core.failed("no route", 0.0, 0.0)
     assert core.refusal is None
-    core.confirmed(1, 1.0)
+    core.committed(1, 1.0)
     assert "no route" in str(core.refusal)
     core.begin(100.0)
-    core.found(place(9), place(9), 0, 100.0)
+    core.found(position(9), position(9), 0, 100.0)
     core.begin(100.0)
-    core.uploaded(place(10), place(10), 2, drained=True)
+    core.uploaded(position(10), position(10), 2, drained=True)
     assert core.refusal is None
 
 
 def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     core = looked()
-    core.confirmed(1, 0.0)
-    core.hurry(place(6))
+    core.committed(1, 0.0)
+    core.hurry(position(6))
     assert core.begin(0.0) is not None
-    core.confirmed(1, 0.0)
-    core.uploaded(place(6), place(6), 1, drained=True)
+    core.committed(1, 0.0)
+    core.uploaded(position(6), position(6), 1, drained=True)
     assert core.next_at() == COLD_SEGMENT_SECONDS
-    core.hurry(place(6))
+    core.hurry(position(6))
     assert core.next_at() == COLD_SEGMENT_SECONDS, "that is held already"
 
 
@@ -159,7 +159,7 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
         match what:
             case "write":
                 log.append((now, number))
-                core.confirmed(number, now)
+                core.committed(number, now)
             case "time":
                 now += number / (4 << 20)
             case _ if took:
@@ -168,13 +168,15 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
                 else:
                     sequence += 1
                     done, log = log[:took], log[took:]
-                    core.uploaded(place(sequence), place(sequence), sum(n for _, n in done), drained=True)
+                    core.uploaded(
+                        position(sequence), position(sequence), sum(n for _, n in done), drained=True
+                    )
                 took = 0
             case _:
                 pass
         if not took and (todo := core.begin(now)):
             if isinstance(todo, Look):
-                core.found(place(sequence), place(sequence), sum(n for _, n in log), now)
+                core.found(position(sequence), position(sequence), sum(n for _, n in log), now)
             else:
                 took = len(log)
                 if not log:
@@ -209,7 +211,7 @@ class Ground:
         return job()
 
 
-class Confirmed:
+class Committed:
     """A log of which the first `count` entries are confirmed."""
 
     def __init__(self, log: Log, most: int = 1 << 30) -> None:
@@ -217,33 +219,33 @@ class Confirmed:
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
         await asyncio.sleep(0)
-        places, pieces = self._places()
-        if after.digest not in places:
+        positions, chunks = self._positions()
+        if after.digest not in positions:
             raise Corrupt("a log", str(after), "it is not in this log")
         found: list[bytes] = []
-        for one in pieces[places[after.digest] :]:
+        for one in chunks[positions[after.digest] :]:
             if found and sum(map(len, found)) + len(one) > min(limit, self._most):
                 break
             found.append(one)
         return found
 
     def waiting_bytes(self, after: Bookmark) -> int:
-        places, pieces = self._places()
-        return sum(map(len, pieces[places.get(after.digest, 0) :]))
+        positions, chunks = self._positions()
+        return sum(map(len, chunks[positions.get(after.digest, 0) :]))
 
     def newest(self) -> Bookmark:
-        pieces = self.log.pieces(0, self.count)
-        return describe_all(self.log.start, pieces)[-1].place if pieces else self.log.start
+        chunks = self.log.chunks(0, self.count)
+        return describe_all(self.log.start, chunks)[-1].position if chunks else self.log.start
 
-    async def has(self, place: Bookmark) -> bool:
-        return place.digest in self._places()[0]
+    async def has(self, position: Bookmark) -> bool:
+        return position.digest in self._positions()[0]
 
-    def _places(self) -> tuple[dict[bytes, int], list[bytes]]:
-        pieces = self.log.pieces(0, self.count)
-        places = {self.log.start.digest: 0}
-        for number, one in enumerate(describe_all(self.log.start, pieces), 1):
-            places[one.place.digest] = number
-        return places, pieces
+    def _positions(self) -> tuple[dict[bytes, int], list[bytes]]:
+        chunks = self.log.chunks(0, self.count)
+        positions = {self.log.start.digest: 0}
+        for number, one in enumerate(describe_all(self.log.start, chunks), 1):
+            positions[one.position.digest] = number
+        return positions, chunks
 
 
 class World:
@@ -251,16 +253,16 @@ class World:
 
     def __init__(self, log: Log, store: MemoryStore | None = None, most: int = 1 << 30) -> None:
         self.log, self.store = log, store or MemoryStore()
-        self.source = Confirmed(log, most)
+        self.source = Committed(log, most)
         self.held: list[Bookmark] = []
         self.archive = Archive(self.store, DATABASE)
         self.uploader = Uploader(self.archive, self.source, Ground(), self.held.append)
         self.task = asyncio.ensure_future(self.uploader.run())
 
     def confirm(self, count: int) -> None:
-        sizes = map(len, self.log.pieces(self.source.count, count))
+        sizes = map(len, self.log.chunks(self.source.count, count))
         self.source.count = count
-        self.uploader.confirmed(sum(sizes))
+        self.uploader.committed(sum(sizes))
 
     async def wait(self, what: Callable[[], bool], seconds: float = 1000) -> None:
         async with asyncio.timeout(seconds):
@@ -292,11 +294,11 @@ def test_a_new_database_s_entries_are_uploaded_within_their_time(log: Log, tmp_p
         await world.wait(lambda: world.held == [log.start])
         world.confirm(3)
         begun = virtual_loop.now()
-        await world.wait(lambda: log.place(3) in world.held)
+        await world.wait(lambda: log.position(3) in world.held)
         assert COLD_SEGMENT_SECONDS <= virtual_loop.now() - begun < COLD_SEGMENT_SECONDS + 1
         assert len(world.archive.segments()) == 1
         await world.stop()
-        assert restored(world.archive, log.place(3), tmp_path / "r") == log.entries[2].image
+        assert restored(world.archive, log.position(3), tmp_path / "r") == log.entries[2].image
 
     run(work)
 
@@ -334,7 +336,7 @@ def test_what_is_there_of_another_history_is_not_taken_for_what_this_one_has(
             await again.wait(lambda: "restored from a snapshot" in again.uploader.state().problem)
             await again.stop()
             assert again.held == []
-            assert not again.uploader.core.covers(other.place(3))
+            assert not again.uploader.core.covers(other.position(3))
 
     run(work)
 
@@ -354,8 +356,8 @@ def test_an_attempt_ends_though_writers_go_on(log: Log) -> None:
 
         world.source.read = written_meanwhile  # type: ignore[method-assign]
         world.confirm(3)
-        await world.uploader.flush(log.place(3), 100)
-        assert world.held[-1] == log.place(3)
+        await world.uploader.flush(log.position(3), 100)
+        assert world.held[-1] == log.position(3)
         await world.stop()
 
     run(work)
@@ -365,7 +367,7 @@ def test_a_damaged_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp
     async def work() -> None:
         world = World(log)
         world.confirm(3)
-        await world.uploader.flush(log.place(3), 100)
+        await world.uploader.flush(log.position(3), 100)
         await world.stop()
         ((name, _),) = world.archive.segments()
         data = bytearray(world.store.objects[str(name)][0])
@@ -373,9 +375,9 @@ def test_a_damaged_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp
         world.store.change(str(name), bytes(data))
         following = World(log, world.store)
         following.confirm(3)
-        await following.uploader.flush(log.place(3), 100)
+        await following.uploader.flush(log.position(3), 100)
         await following.stop()
-        assert restored(following.archive, log.place(3), tmp_path / "r") == log.entries[2].image
+        assert restored(following.archive, log.position(3), tmp_path / "r") == log.entries[2].image
 
     run(work)
 
@@ -384,11 +386,11 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
     """It was asked for again and again, until too much waited for anybody to write."""
 
     async def work() -> None:
-        store, place, names = MemoryStore(), log.start, list[SegmentName]()
+        store, position, names = MemoryStore(), log.start, list[SegmentName]()
         archive = begun(store)
-        for piece in log.pieces():
-            names.append(archive.upload(place, [piece]))
-            place = names[-1].last
+        for chunk in log.chunks():
+            names.append(archive.upload(position, [chunk]))
+            position = names[-1].last
         lost = names[-3]
         assert lost.after.sequence == lost.last.sequence, "it is within the large one"
         store.delete(str(lost))
@@ -411,7 +413,7 @@ def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_held(log: Lo
     async def work() -> None:
         world = World(log)
         world.confirm(3)
-        await world.uploader.flush(log.place(3), 100)
+        await world.uploader.flush(log.position(3), 100)
         await world.stop()
         following, puts = World(log, world.store), list[str]()
         following.confirm(3)
@@ -463,11 +465,11 @@ def test_a_part_of_an_entry_that_came_to_nothing_holds_no_upload_up(log: Log, tm
         with Log(tmp_path / "other") as other:
             other.begin()
             other.fill(2_500_000)
-            pieces = other.pieces(0, len(other.entries))
+            chunks = other.chunks(0, len(other.entries))
             world = World(log)
             await world.wait(lambda: bool(world.held))
             await world.stop()
-            Archive(world.store, DATABASE).upload(other.start, pieces[:-1])
+            Archive(world.store, DATABASE).upload(other.start, chunks[:-1])
         world = World(log, world.store)
         world.confirm(len(log.entries))
         await world.uploader.flush(log.end, 1000)
@@ -482,10 +484,10 @@ def test_a_flush_uploads_at_once_what_waits(log: Log) -> None:
         world = World(log)
         world.confirm(5)
         begun = virtual_loop.now()
-        await world.uploader.flush(log.place(5), 100)
+        await world.uploader.flush(log.position(5), 100)
         assert virtual_loop.now() - begun < 1
-        assert world.held[-1] == log.place(5)
-        await world.uploader.flush(log.place(4), 100)
+        assert world.held[-1] == log.position(5)
+        await world.uploader.flush(log.position(4), 100)
         await world.stop()
 
     run(work)
@@ -512,15 +514,15 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
         world.confirm(10)
         await world.wait(lambda: part in world.uploader.state().problem)
         with pytest.raises(Unreachable, match=part):
-            await world.uploader.flush(log.place(10), 5)
+            await world.uploader.flush(log.position(10), 5)
         await asyncio.sleep(3600)
         assert 3600 / COLD_LONGEST_RETRY_SECONDS <= len(puts) < 150
         assert world.held[-1] == log.start
         assert world.uploader.state().waiting_seconds > 3600
         world.store.fail = lambda _operation, _name: None
-        await world.wait(lambda: world.held[-1] == log.place(10), 2 * COLD_LONGEST_RETRY_SECONDS)
+        await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_LONGEST_RETRY_SECONDS)
         state = world.uploader.state()
-        assert (state.problem, state.waiting_bytes, state.held) == ("", 0, str(log.place(10)))
+        assert (state.problem, state.waiting_bytes, state.held) == ("", 0, str(log.position(10)))
         await world.stop()
 
     run(work)
@@ -539,7 +541,7 @@ def test_a_store_that_fails_while_it_reads_back_holds_nothing_yet(log: Log) -> N
         assert len(world.archive.segments()) == 1
         assert world.held[-1] == log.start
         world.store.fail = lambda _operation, _name: None
-        await world.wait(lambda: world.held[-1] == log.place(10))
+        await world.wait(lambda: world.held[-1] == log.position(10))
         assert len(world.archive.segments()) == 1, "it was found, not uploaded again"
         await world.stop()
 
@@ -550,16 +552,16 @@ def test_a_successor_goes_on_where_the_archive_ends(log: Log, tmp_path: Path) ->
     async def work() -> None:
         first = World(log)
         first.confirm(7)
-        await first.uploader.flush(log.place(7), 100)
+        await first.uploader.flush(log.position(7), 100)
         await first.stop()
         second = World(log, first.store)
         second.confirm(20)
         await second.wait(lambda: bool(second.held))
-        assert second.held == [log.place(7)]
-        await second.uploader.flush(log.place(20), 100)
+        assert second.held == [log.position(7)]
+        await second.uploader.flush(log.position(20), 100)
         await second.stop()
         assert len(second.archive.segments()) == 2
-        assert restored(second.archive, log.place(20), tmp_path / "r") == log.entries[19].image
+        assert restored(second.archive, log.position(20), tmp_path / "r") == log.entries[19].image
 
     run(work)
 
@@ -630,8 +632,8 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
 ) -> None:
     clock = iter([one * 1_000_000 for one in times])
     writer = EntryWriter(1, START, 0, lambda: next(clock))
-    pieces = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
-    assert until_set_back(pieces, held * 1_000_000) == pieces[:first]
+    chunks = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
+    assert until_set_back(chunks, held * 1_000_000) == chunks[:first]
 
 
 def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log) -> None:
@@ -642,7 +644,7 @@ def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log)
         world.confirm(3)
         await asyncio.sleep(5)
         assert not requests
-        await world.uploader.flush(log.place(3), 1)
+        await world.uploader.flush(log.position(3), 1)
         assert requests.count("list") == 2
         await world.stop()
 

@@ -31,7 +31,7 @@ MEMBERS = Members((Member("follower:0", "a1"), Member("follower:1", "b1")), (Mem
 
 
 @st.composite
-def pieces(draw: st.DrawFn) -> tuple[Header, Pages]:
+def chunks(draw: st.DrawFn) -> tuple[Header, Pages]:
     """Any header, with pages of its page size."""
     size = draw(st.sampled_from([0, 1, 8]))
     contents = draw(st.lists(st.binary(min_size=size, max_size=size), max_size=2))
@@ -50,9 +50,9 @@ def small(epoch: int = 1, sequence: int = 1, content: bytes = b"0123456789abcdef
     return encode(Header(Kind.WRITE, True, epoch, sequence, 0, 5, len(content), 1), Pages([1], [content]))
 
 
-@given(pieces())
-def test_a_piece_is_decoded_to_what_was_encoded(piece: tuple[Header, Pages]) -> None:
-    header, pages = piece
+@given(chunks())
+def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[Header, Pages]) -> None:
+    header, pages = chunk
     encoded = encode(header, pages)
     decoded, found = decode_pages(encoded)
     assert decoded == header
@@ -61,9 +61,9 @@ def test_a_piece_is_decoded_to_what_was_encoded(piece: tuple[Header, Pages]) -> 
     assert decode_header(memoryview(encoded)) == (header, len(pages.numbers))
 
 
-@given(pieces(), st.binary(min_size=1, max_size=8))
-def test_a_piece_that_is_cut_short_or_continued_is_refused(piece: tuple[Header, Pages], more: bytes) -> None:
-    encoded = encode(*piece)
+@given(chunks(), st.binary(min_size=1, max_size=8))
+def test_a_chunk_that_is_cut_short_or_continued_is_refused(chunk: tuple[Header, Pages], more: bytes) -> None:
+    encoded = encode(*chunk)
     for size in range(len(encoded)):
         with pytest.raises(Corrupt):
             decode_header(encoded[:size])
@@ -71,9 +71,9 @@ def test_a_piece_that_is_cut_short_or_continued_is_refused(piece: tuple[Header, 
         decode_header(encoded + more)
 
 
-def test_no_flipped_bit_is_ever_taken_for_the_piece() -> None:
+def test_no_flipped_bit_is_ever_taken_for_the_chunk() -> None:
     encoded = small()
-    place = describe(START, encoded).place
+    position = describe(START, encoded).position
     for bit in range(8 * len(encoded)):
         flipped = bytearray(encoded)
         flipped[bit // 8] ^= 1 << bit % 8
@@ -81,11 +81,11 @@ def test_no_flipped_bit_is_ever_taken_for_the_piece() -> None:
             found = describe(START, bytes(flipped))
         except Corrupt:
             continue
-        assert found.place.digest != place.digest, f"bit {bit}"
+        assert found.position.digest != position.digest, f"bit {bit}"
 
 
 @given(st.binary(max_size=120))
-def test_any_bytes_are_refused_or_are_a_piece_that_encodes_to_them(data: bytes) -> None:
+def test_any_bytes_are_refused_or_are_a_chunk_that_encodes_to_them(data: bytes) -> None:
     try:
         header, pages = decode_pages(data)
     except Corrupt:
@@ -104,11 +104,11 @@ def test_runs_are_the_longest_stretches_of_pages_that_follow_each_other(numbers:
     assert not {first for first, _ in found} & set(ends)
 
 
-@given(pieces(), st.data())
-def test_a_piece_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
-    piece: tuple[Header, Pages], data: st.DataObject
+@given(chunks(), st.data())
+def test_a_chunk_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
+    chunk: tuple[Header, Pages], data: st.DataObject
 ) -> None:
-    changed = bytearray(encode(*piece))
+    changed = bytearray(encode(*chunk))
     changed[data.draw(st.integers(0, len(changed) - 1))] = data.draw(st.integers(0, 255))
     try:
         header, pages = decode_pages(bytes(changed))
@@ -135,9 +135,9 @@ def test_pages_are_views_of_the_encoded_bytes() -> None:
 def test_a_place_covers_all_that_came_before() -> None:
     first, other, second = small(), small(content=b"another content!"), small(sequence=2)
     one, two = describe_all(START, [first, second])
-    assert one.place == Bookmark(1, 1, START.history, extend(START.digest, first))
-    assert two.place == Bookmark(1, 2, START.history, extend(one.place.digest, second))
-    assert describe_all(START, [other, second])[1].place != two.place
+    assert one.position == Bookmark(1, 1, START.history, extend(START.digest, first))
+    assert two.position == Bookmark(1, 2, START.history, extend(one.position.digest, second))
+    assert describe_all(START, [other, second])[1].position != two.position
 
 
 @pytest.mark.parametrize(("epoch", "sequence"), [(4, 8), (5, 6), (5, 9), (5, 0)])
@@ -150,14 +150,14 @@ def test_what_cannot_follow_is_refused(epoch: int, sequence: int) -> None:
 @pytest.mark.parametrize(("epoch", "sequence"), [(5, 7), (5, 8), (6, 8)])
 def test_what_goes_on_with_an_entry_or_begins_the_next_may_follow(epoch: int, sequence: int) -> None:
     previous = Bookmark(5, 7, START.history, START.digest)
-    place = describe(previous, small(epoch, sequence)).place
-    assert (place.epoch, place.sequence) == (epoch, sequence)
+    position = describe(previous, small(epoch, sequence)).position
+    assert (position.epoch, position.sequence) == (epoch, sequence)
 
 
 def test_an_entry_of_members_tells_them() -> None:
     header = Header(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
-    piece = describe(START, encode(header, Pages([], [])))
-    assert piece.members == MEMBERS
+    chunk = describe(START, encode(header, Pages([], [])))
+    assert chunk.members == MEMBERS
     assert describe(START, small()).members is None
 
 

@@ -8,9 +8,15 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Piece, describe
+from raylite.actors.core.chunk import Chunk, describe
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreConfirmed, StoreCut, StoreGaveUp, StorePiece, StorePromise
+from raylite.actors.core.log_effects import (
+    StoreChunk,
+    StoreCommitted,
+    StoreGaveUp,
+    StorePromise,
+    StoreTruncate,
+)
 from raylite.actors.core.log_index import Base, LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -19,7 +25,7 @@ MEMBERS = members_of("a,b,c")
 START = origin(DATABASE)
 LOGS = ["1/1", "1/2", "1/3*2"], ["2/2", "2/3", "2/4"], ["3/3", "3/4{a,b,c|b,c,d}", "3/5"]
 BRANCH_AT = {1: "0/0", 2: "1/1", 3: "2/2"}
-CONFIRMED = ["0/0", "1/1", "2/2", "3/3", "3/4", "3/5"]
+COMMITTED = ["0/0", "1/1", "2/2", "3/3", "3/4", "3/5"]
 
 
 class Disk:
@@ -27,25 +33,25 @@ class Disk:
 
     def __init__(self, start: Bookmark) -> None:
         self.start = start
-        self.pieces: list[Piece] = []
-        self.promised, self.confirmed = 0, start
+        self.chunks: list[Chunk] = []
+        self.promised, self.committed = 0, start
         self.gave_up = False
 
     def write(self, effect: core.Effect) -> None:
         match effect:
-            case StorePiece():
-                assert describe(self.end, effect.encoded) == effect.piece
-                self.pieces.append(effect.piece)
-            case StoreCut():
-                places = [self.start, *(piece.place for piece in self.pieces)]
-                del self.pieces[places.index(effect.place) :]
+            case StoreChunk():
+                assert describe(self.end, effect.encoded) == effect.chunk
+                self.chunks.append(effect.chunk)
+            case StoreTruncate():
+                positions = [self.start, *(chunk.position for chunk in self.chunks)]
+                del self.chunks[positions.index(effect.position) :]
             case StorePromise():
                 assert effect.epoch > self.promised
                 self.promised = effect.epoch
-            case StoreConfirmed():
-                assert effect.confirmed.sequence > self.confirmed.sequence
-                assert effect.confirmed in [piece.place for piece in self.pieces if piece.last]
-                self.confirmed = effect.confirmed
+            case StoreCommitted():
+                assert effect.committed.sequence > self.committed.sequence
+                assert effect.committed in [chunk.position for chunk in self.chunks if chunk.last]
+                self.committed = effect.committed
             case StoreGaveUp():
                 self.gave_up = True
             case _:
@@ -53,7 +59,7 @@ class Disk:
 
     @property
     def end(self) -> Bookmark:
-        return self.pieces[-1].place if self.pieces else self.start
+        return self.chunks[-1].position if self.chunks else self.start
 
 
 class Leaders:
@@ -61,24 +67,28 @@ class Leaders:
 
     def __init__(self) -> None:
         self.entries = Entries()
-        self.places: dict[int, list[Bookmark]] = {}
+        self.positions: dict[int, list[Bookmark]] = {}
         self.encoded: dict[int, list[bytes]] = {}
         for epoch, texts in enumerate(LOGS, 1):
-            self.entries.make(self.entries.places[BRANCH_AT[epoch]], texts)
+            self.entries.make(self.entries.positions[BRANCH_AT[epoch]], texts)
             path = self.entries.path(texts[-1].partition("*")[0])
-            self.places[epoch] = [START, *(piece.place for piece in path)]
-            self.encoded[epoch] = [self.entries.encoded(self.entries.found(piece.place)) for piece in path]
+            self.positions[epoch] = [START, *(chunk.position for chunk in path)]
+            self.encoded[epoch] = [self.entries.encoded(self.entries.found(chunk.position)) for chunk in path]
 
     def append(self, data: st.DataObject, number: int) -> m.Append:
         """Some run of one leader's log, with some mark that it may have confirmed by then."""
         epoch = data.draw(st.integers(1, 3))
-        places, encoded = self.places[epoch], self.encoded[epoch]
+        positions, encoded = self.positions[epoch], self.encoded[epoch]
         first = data.draw(st.integers(0, len(encoded)))
         end = data.draw(st.integers(first, len(encoded)))
-        confirmed = [place for place in map(self.entries.places.__getitem__, CONFIRMED) if place in places]
+        committed = [
+            position
+            for position in map(self.entries.positions.__getitem__, COMMITTED)
+            if position in positions
+        ]
         return m.Append(
-            DATABASE, "a.1", number, epoch, directory(epoch), places[first], encoded[first:end], places[end],
-            data.draw(st.sampled_from(confirmed)),
+            DATABASE, "a.1", number, epoch, directory(epoch), positions[first], encoded[first:end], positions[end],
+            data.draw(st.sampled_from(committed)),
         )  # fmt: skip
 
 
@@ -117,21 +127,21 @@ def test_what_a_follower_says_is_on_its_disk(data: st.DataObject) -> None:
 
 def check_reply(disk: Disk, reply: m.FromFollower) -> None:
     """Everything that an answer vouches for was written before it."""
-    places = [disk.start, *(piece.place for piece in disk.pieces)]
+    positions = [disk.start, *(chunk.position for chunk in disk.chunks)]
     match reply:
         case m.Appended():
             assert disk.promised >= reply.epoch
-            assert reply.place in places
+            assert reply.position in positions
         case m.Promised():
-            ends = [disk.start, *(piece.place for piece in disk.pieces if piece.last)]
+            ends = [disk.start, *(chunk.position for chunk in disk.chunks if chunk.last)]
             assert disk.promised == reply.epoch
             assert reply.tail == ends[-1]
-            assert reply.confirmed == disk.confirmed
+            assert reply.committed == disk.committed
         case m.Refused():
             assert disk.promised == reply.epoch
         case m.Mismatch():
             assert disk.promised == reply.epoch
-            assert reply.tail in places
+            assert reply.tail in positions
         case m.Unknown():
             assert disk.gave_up
         case _:
@@ -143,10 +153,10 @@ def check_state(log: core.FollowerLog, disk: Disk) -> None:
     assert log.gave_up == disk.gave_up
     if log.gave_up:
         return
-    again = LogIndex(disk.start, MEMBERS, disk.pieces)
-    assert log.index.pieces == again.pieces
+    again = LogIndex(disk.start, MEMBERS, disk.chunks)
+    assert log.index.chunks == again.chunks
     assert (log.index.tail, log.index.members, log.index.epochs) == (again.tail, again.members, again.epochs)
-    assert (log.promised, log.confirmed) == (disk.promised, disk.confirmed)
+    assert (log.promised, log.committed) == (disk.promised, disk.committed)
 
 
 @given(st.data())
@@ -176,7 +186,7 @@ def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_count
         m.Promise(DATABASE, "a.1", 7, 3, ""),
         m.Rebase(DATABASE, "a.1", 7, 3, Base(START, MEMBERS)),
     ]
-    assert [core.refusal_for_room(one) for one in asked] == [m.NoRoom(DATABASE, 7, 3)] * 3
+    assert [core.refusal_for_room(one) for one in asked] == [m.DiskFull(DATABASE, 7, 3)] * 3
     assert core.refusal_for_room(m.Join(DATABASE)) is None
 
 

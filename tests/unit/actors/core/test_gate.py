@@ -19,28 +19,28 @@ def _gate(*sequences: int, bound: int = 100) -> Gate[str]:
     return gate
 
 
-def test_a_response_waits_until_its_mark_is_confirmed() -> None:
+def test_a_response_waits_until_its_mark_is_committed() -> None:
     gate = _gate(5)
-    assert gate.confirmed(4) == []
-    assert gate.confirmed(5) == ["5.0"]
-    assert gate.confirmed(6) == []
+    assert gate.committed(4) == []
+    assert gate.committed(5) == ["5.0"]
+    assert gate.committed(6) == []
 
 
-def test_a_response_whose_mark_is_confirmed_passes_at_once() -> None:
+def test_a_response_whose_mark_is_committed_passes_at_once() -> None:
     gate = _gate()
-    gate.confirmed(5)
+    gate.committed(5)
     assert gate.wait(5, "late")
     assert len(gate) == 0
 
 
 def test_responses_leave_by_mark_and_then_by_arrival() -> None:
-    assert _gate(7, 5, 7, 6, 5).confirmed(7) == ["5.1", "5.4", "6.3", "7.0", "7.2"]
+    assert _gate(7, 5, 7, 6, 5).committed(7) == ["5.1", "5.4", "6.3", "7.0", "7.2"]
 
 
 def test_an_older_confirmation_takes_nothing_back() -> None:
     gate = _gate()
-    gate.confirmed(5)
-    assert gate.confirmed(3) == []
+    gate.committed(5)
+    assert gate.committed(3) == []
     assert gate.wait(5, "late")
 
 
@@ -48,12 +48,12 @@ def test_a_full_gate_refuses_and_holds_what_it_held() -> None:
     gate = _gate(1, 2, bound=2)
     with pytest.raises(Overloaded, match="2 responses that are waiting"):
         gate.wait(3, "one too many")
-    assert gate.confirmed(9) == ["1.0", "2.1"]
+    assert gate.committed(9) == ["1.0", "2.1"]
 
 
 def test_a_full_gate_lets_pass_what_need_not_wait() -> None:
     gate = _gate(bound=1)
-    gate.confirmed(5)
+    gate.committed(5)
     gate.wait(6, "held")
     assert gate.wait(5, "at once")
 
@@ -64,13 +64,13 @@ def test_breaking_gives_back_everyone_who_waited_in_order() -> None:
     assert gate.break_(_OVER) == []
 
 
-def test_nothing_passes_a_broken_gate_not_even_what_was_confirmed() -> None:
+def test_nothing_passes_a_broken_gate_not_even_what_was_committed() -> None:
     gate = _gate()
-    gate.confirmed(5)
+    gate.committed(5)
     gate.break_(_OVER)
     with pytest.raises(NotPrimary):
         gate.wait(5, "late")
-    assert gate.confirmed(9) == []
+    assert gate.committed(9) == []
 
 
 def test_a_gate_keeps_the_error_that_broke_it() -> None:
@@ -84,7 +84,7 @@ def test_a_gate_keeps_the_error_that_broke_it() -> None:
 def test_those_who_gave_up_are_taken_out_and_the_others_stay() -> None:
     gate = _gate(7, 5, 6)
     assert gate.drop(lambda waiter: waiter != "6.2") == ["5.1", "7.0"]
-    assert gate.confirmed(9) == ["6.2"]
+    assert gate.committed(9) == ["6.2"]
 
 
 _STEPS = st.lists(
@@ -110,7 +110,7 @@ def test_a_gate_does_what_a_list_would(steps: list[tuple[str, int]]) -> None:
             model += [waiter] if value > mark else []
         elif verb == "confirm":
             mark = max(mark, value)
-            assert gate.confirmed(value) == sorted(one for one in model if one[0] <= mark)
+            assert gate.committed(value) == sorted(one for one in model if one[0] <= mark)
             model = [one for one in model if one[0] > mark]
         else:
             gone = {one for one in model if one[1] % value == 0}

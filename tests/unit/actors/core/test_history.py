@@ -10,19 +10,19 @@ from hypothesis import strategies as st
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import REMEMBERED_PLACES
+from raylite.policies.limits import REMEMBERED_POSITIONS
 
 START = origin("db")
 
 
 def chain(after: Bookmark, epochs: list[int], salt: bytes = b"") -> list[Bookmark]:
     """The places of entries of these epochs behind `after`."""
-    places: list[Bookmark] = []
+    positions: list[Bookmark] = []
     for epoch in epochs:
-        before = places[-1] if places else after
+        before = positions[-1] if positions else after
         digest = extend(before.digest, salt + bytes([epoch]))
-        places.append(Bookmark(epoch, before.sequence + 1, after.history, digest))
-    return places
+        positions.append(Bookmark(epoch, before.sequence + 1, after.history, digest))
+    return positions
 
 
 def belongs(history: History, bookmark: Bookmark) -> bool:
@@ -42,13 +42,13 @@ def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
 ) -> None:
     log = chain(START, epochs)
     history = History(START)
-    for place in log:
-        history.extend(place)
+    for position in log:
+        history.extend(position)
     root = log[: min(shared, len(log))]
     branch = chain(root[-1] if root else START, others, salt=b"other")
-    assert all(belongs(history, place) for place in [START, *log])
-    assert not any(belongs(history, place) for place in branch)
-    assert [history.covers(place) for place in log] == [True] * len(log)
+    assert all(belongs(history, position) for position in [START, *log])
+    assert not any(belongs(history, position) for position in branch)
+    assert [history.covers(position) for position in log] == [True] * len(log)
     assert history.end == log[-1]
 
 
@@ -59,7 +59,7 @@ def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
     log = chain(START, epochs)
     table = [(one, epochs.index(one) + 1) for one in sorted(set(epochs))]
     history = History(log[-1], table)
-    assert all(belongs(history, place) for place in [START, *log])
+    assert all(belongs(history, position) for position in [START, *log])
     bookmark = Bookmark(epoch, sequence, START.history, bytes(12))
     expected = sequence < len(log) and epochs[sequence - 1] == epoch
     assert belongs(history, bookmark) == expected
@@ -82,17 +82,17 @@ def test_the_end_itself_needs_the_right_digest() -> None:
 def test_a_copy_that_was_not_told_the_epochs_accepts_what_it_cannot_judge() -> None:
     log = chain(START, [1, 1, 2])
     history = History(log[-1])
-    assert all(belongs(history, place) for place in log)
+    assert all(belongs(history, position) for position in log)
     history.learn_epochs([(1, 1), (2, 3)])
-    assert all(belongs(history, place) for place in log)
+    assert all(belongs(history, position) for position in log)
     assert not belongs(history, Bookmark(2, 2, START.history, bytes(12)))
 
 
 def test_a_table_that_is_told_late_takes_nothing_back() -> None:
     log = chain(START, [1, 1, 2, 3])
     history = History(log[0], [(1, 1)])
-    for place in log[1:]:
-        history.extend(place)
+    for position in log[1:]:
+        history.extend(position)
     assert history.epochs == ((1, 1), (2, 3), (3, 4))
     history.learn_epochs([(1, 1), (2, 3)])
     assert history.epochs == ((1, 1), (2, 3), (3, 4))
@@ -102,7 +102,7 @@ def test_a_table_that_is_told_late_takes_nothing_back() -> None:
 
 def test_the_number_of_remembered_digests_is_bounded() -> None:
     history = History(START)
-    for sequence in range(1, REMEMBERED_PLACES + 2):
+    for sequence in range(1, REMEMBERED_POSITIONS + 2):
         history.extend(Bookmark(1, sequence, START.history, sequence.to_bytes(12)))
     forgotten, remembered = (Bookmark(1, sequence, START.history, bytes(12)) for sequence in (1, 2))
     assert belongs(history, forgotten)

@@ -14,9 +14,9 @@ MEMBERS = members_of("a")
 A = peer_of(MEMBERS.current[0])
 
 
-def test_members_change_only_once_an_entry_of_the_own_epoch_is_confirmed() -> None:
+def test_members_change_only_once_an_entry_of_the_own_epoch_is_committed() -> None:
     entries = Entries()
-    start, following = entries.places["0/0"], members_of("a,b").current
+    start, following = entries.positions["0/0"], members_of("a,b").current
     leader = Leader(DATABASE, Adopted(1, start, start, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
     leader.connected(A, 0.0)
     leader.received(A, m.Appended(DATABASE, 1, 1, start), 0.0)
@@ -25,16 +25,16 @@ def test_members_change_only_once_an_entry_of_the_own_epoch_is_confirmed() -> No
     leader.propose([first], 0.0)
     assert leader.change_members(following, 0.0) == []
     assert list(leader.peers) == [A]
-    leader.received(A, m.Appended(DATABASE, 2, 1, first.place), 0.0)
+    leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0)
     assert leader.change_members(following, 0.0) == []
     b = peer_of(following[1])
     leader.connected(b, 0.0)
-    assert Propose(members_of("a|a,b")) in leader.received(b, m.Appended(DATABASE, 3, 1, first.place), 0.0)
+    assert Propose(members_of("a|a,b")) in leader.received(b, m.Appended(DATABASE, 3, 1, first.position), 0.0)
 
 
 def test_once_fenced_a_leader_hears_nothing_and_may_answer_nothing() -> None:
     entries = Entries()
-    start = entries.places["0/0"]
+    start = entries.positions["0/0"]
     leader = Leader(DATABASE, Adopted(1, start, start, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
     leader.connected(A, 0.0)
     leader.received(A, m.Appended(DATABASE, 1, 1, start), 0.0)
@@ -43,19 +43,19 @@ def test_once_fenced_a_leader_hears_nothing_and_may_answer_nothing() -> None:
     assert leader.may_answer(0.0)
     leader.received(A, m.Refused(DATABASE, 2, 2), 0.0)
     assert not leader.may_answer(0.0)
-    assert leader.received(A, m.Appended(DATABASE, 2, 1, first.place), 0.0) == []
-    assert leader.confirmed == start
+    assert leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0) == []
+    assert leader.committed == start
 
 
 def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
     """It was sent the same first part again and again, for each came later than one waits."""
     entries, members = Entries(), members_of("a,b")
-    start = entries.places["0/0"]
+    start = entries.positions["0/0"]
     half, *_, tail = entries.make(start, ["1/1*3"])
     a, b = (peer_of(one) for one in members.current)
-    leader = Leader(DATABASE, Adopted(2, tail.place, start, members.current[0], members, (), 0), 0.0)
+    leader = Leader(DATABASE, Adopted(2, tail.position, start, members.current[0], members, (), 0), 0.0)
     leader.connected(a, 0.0)
-    leader.received(a, m.Appended(DATABASE, 1, 2, tail.place), 0.0)
+    leader.received(a, m.Appended(DATABASE, 1, 2, tail.position), 0.0)
     leader.connected(b, 0.0)
 
     def mismatch() -> object:
@@ -64,10 +64,10 @@ def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
         return fetch.after
 
     assert mismatch() == start
-    leader.received(b, m.Appended(DATABASE, 1, 2, half.place), 0.0)
-    assert mismatch() == half.place
+    leader.received(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
+    assert mismatch() == half.position
     assert mismatch() == start, "if it does not hold that after all"
-    leader.received(b, m.Appended(DATABASE, 1, 2, half.place), 0.0)
+    leader.received(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
     leader.lost(b)
     leader.connected(b, 0.0)
     assert mismatch() == start, "it may have started anew"

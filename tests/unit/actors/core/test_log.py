@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
-from raylite.actors.core.chunk import Kind, Piece
+from raylite.actors.core.chunk import Chunk, Kind
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_index import Location, LogIndex
 from raylite.policies.bookmark import Bookmark, origin
@@ -20,54 +20,54 @@ from raylite.policies.quorum import Members
 FIRST_MEMBERS = members_of("a,b,c")
 
 
-def whole(pieces: Sequence[Piece]) -> list[Piece]:
+def whole(chunks: Sequence[Chunk]) -> list[Chunk]:
     """The pieces up to the end of the last whole entry."""
-    ends = [count for count, piece in enumerate(pieces, 1) if piece.last]
-    return list(pieces[: ends[-1]]) if ends else []
+    ends = [count for count, chunk in enumerate(chunks, 1) if chunk.last]
+    return list(chunks[: ends[-1]]) if ends else []
 
 
-def members(pieces: Sequence[Piece]) -> Members:
-    named = [piece.members for piece in pieces if piece.members is not None]
+def members(chunks: Sequence[Chunk]) -> Members:
+    named = [chunk.members for chunk in chunks if chunk.members is not None]
     return named[-1] if named else FIRST_MEMBERS
 
 
-def epochs(pieces: Sequence[Piece]) -> list[tuple[int, int]]:
+def epochs(chunks: Sequence[Chunk]) -> list[tuple[int, int]]:
     first: dict[int, int] = {}
-    for piece in pieces:
-        first.setdefault(piece.place.epoch, piece.place.sequence)
+    for chunk in chunks:
+        first.setdefault(chunk.position.epoch, chunk.position.sequence)
     return list(first.items())
 
 
-def check(index: LogIndex, pieces: Sequence[Piece], gone: Sequence[Bookmark]) -> None:
+def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) -> None:
     """The index tells what the list does."""
-    complete = whole(pieces)
-    assert index.pieces == list(pieces)
-    assert index.tail == (complete[-1].place if complete else index.base)
+    complete = whole(chunks)
+    assert index.chunks == list(chunks)
+    assert index.tail == (complete[-1].position if complete else index.base)
     assert index.tail_us == (complete[-1].time_us if complete else 0)
-    assert index.members == members(pieces)
-    assert index.epochs == epochs(pieces)
-    assert [index.find(piece.place) for piece in pieces] == list(range(1, len(pieces) + 1))
+    assert index.members == members(chunks)
+    assert index.epochs == epochs(chunks)
+    assert [index.find(chunk.position) for chunk in chunks] == list(range(1, len(chunks) + 1))
     assert index.find(index.base) == 0
-    assert all(index.find(place) is None for place in gone)
-    counts = range(len(pieces) + 1)
-    assert [index.whole(count) for count in counts] == [len(whole(pieces[:count])) for count in counts]
+    assert all(index.find(position) is None for position in gone)
+    counts = range(len(chunks) + 1)
+    assert [index.whole(count) for count in counts] == [len(whole(chunks[:count])) for count in counts]
 
 
 @given(st.data())
 @settings(max_examples=50)
-def test_an_index_is_a_list_of_pieces(data: st.DataObject) -> None:
+def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
     entries = Entries()
-    index = LogIndex(entries.places["0/0"], FIRST_MEMBERS)
-    pieces: list[Piece] = []
+    index = LogIndex(entries.positions["0/0"], FIRST_MEMBERS)
+    chunks: list[Chunk] = []
     gone: list[Bookmark] = []
     epoch = 1
     for _ in range(data.draw(st.integers(1, 8))):
-        pieces = whole(pieces) if data.draw(st.booleans()) else pieces
-        index.cut(len(pieces))
-        gone = [place for place in gone if index.find(place) is None]
-        if not pieces or pieces[-1].last:
+        chunks = whole(chunks) if data.draw(st.booleans()) else chunks
+        index.cut(len(chunks))
+        gone = [position for position in gone if index.find(position) is None]
+        if not chunks or chunks[-1].last:
             epoch += data.draw(st.integers(0, 1))
-            sequence = len({piece.place.sequence for piece in pieces}) + 1
+            sequence = len({chunk.position.sequence for chunk in chunks}) + 1
             kind = data.draw(st.sampled_from(["", "*2", "*3", "{a,b,c|b,c,d}", "{b,c,d}"]))
             name = next(
                 f"{epoch}/{sequence}{letter}"
@@ -75,55 +75,55 @@ def test_an_index_is_a_list_of_pieces(data: st.DataObject) -> None:
                 if f"{epoch}/{sequence}{letter}" not in entries.made
             )
             made = entries.make(index.tail, [name + kind])
-            for piece in made[: data.draw(st.integers(1, len(made)))]:
-                index.append(piece)
-                pieces.append(piece)
-        check(index, pieces, gone)
-        kept = data.draw(st.integers(0, len(pieces)))
-        gone += [piece.place for piece in pieces[kept:]]
+            for chunk in made[: data.draw(st.integers(1, len(made)))]:
+                index.append(chunk)
+                chunks.append(chunk)
+        check(index, chunks, gone)
+        kept = data.draw(st.integers(0, len(chunks)))
+        gone += [chunk.position for chunk in chunks[kept:]]
         index.cut(kept)
-        pieces = pieces[:kept]
-        check(index, pieces, gone)
-    assert LogIndex(index.base, FIRST_MEMBERS, pieces).pieces == pieces
+        chunks = chunks[:kept]
+        check(index, chunks, gone)
+    assert LogIndex(index.base, FIRST_MEMBERS, chunks).chunks == chunks
 
 
 def test_what_cannot_stand_at_the_end_is_refused_and_changes_nothing() -> None:
     entries = Entries()
-    first, second, *large = entries.make(entries.places["0/0"], ["2/1", "2/2", "2/3*3"])
-    other = entries.make(second.place, ["3/3*2"])
-    index = LogIndex(entries.places["0/0"], FIRST_MEMBERS, [first])
-    older = msgspec.structs.replace(second, place=msgspec.structs.replace(second.place, epoch=1))
+    first, second, *large = entries.make(entries.positions["0/0"], ["2/1", "2/2", "2/3*3"])
+    other = entries.make(second.position, ["3/3*2"])
+    index = LogIndex(entries.positions["0/0"], FIRST_MEMBERS, [first])
+    older = msgspec.structs.replace(second, position=msgspec.structs.replace(second.position, epoch=1))
     unnamed = msgspec.structs.replace(second, kind=Kind.MEMBERS)
-    for piece in (first, large[0], large[1], older, unnamed):
+    for chunk in (first, large[0], large[1], older, unnamed):
         with pytest.raises(Corrupt):
-            index.append(piece)
+            index.append(chunk)
         check(index, [first], [])
     index.append(second)
     index.append(large[0])
-    for piece in (large[0], large[2], other[1], other[0], second):
+    for chunk in (large[0], large[2], other[1], other[0], second):
         with pytest.raises(Corrupt):
-            index.append(piece)
+            index.append(chunk)
         check(index, [first, second, large[0]], [])
 
 
 def test_without_members_there_are_none() -> None:
     entries = Entries()
-    index = LogIndex(entries.places["0/0"], None)
+    index = LogIndex(entries.positions["0/0"], None)
     assert index.members is None
-    (piece,) = entries.make(index.base, ["1/1{a,b}"])
-    index.append(piece)
+    (chunk,) = entries.make(index.base, ["1/1{a,b}"])
+    index.append(chunk)
     assert index.members == members_of("a,b")
     index.cut(0)
     assert index.members is None
 
 
-def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_pieces_to_the_disk_too() -> None:
+def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_disk_too() -> None:
     """So it is with followers that join later: without cold storage they kept the whole log in memory."""
     entries = Entries()
-    pieces = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
-    held = HeldLog(LogIndex(origin(DATABASE), None, pieces), pieces[-1].place)
-    held.index.locations += [Location(segment, 0, 1) for segment, _ in enumerate(pieces)]
+    chunks = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
+    held = HeldLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
+    held.index.locations += [Location(segment, 0, 1) for segment, _ in enumerate(chunks)]
     held.forget(20)
-    assert len(held.index.pieces) == 9
+    assert len(held.index.chunks) == 9
     assert held.start is not None
     assert (held.base, held.start.members) == (origin(DATABASE), members_of("a,b,c"))

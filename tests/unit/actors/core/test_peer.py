@@ -115,11 +115,11 @@ def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None
     peer = streaming()
     peer.catch_up(START, 1.0)
     peer.sends_fetched(5, START, 1.0)
-    assert (peer.place, peer.sent) == (START, START)
+    assert (peer.position, peer.sent) == (START, START)
     assert not peer.expects(4)
     assert peer.expects(5)
     peer.stream_from(4, START)
-    assert (peer.place, peer.sent, peer.next) == (None, None, 4)
+    assert (peer.position, peer.sent, peer.next) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:

@@ -21,16 +21,16 @@ A, B, C = (peer_of(member) for member in MEMBERS.everyone)
 
 def reign(entries: Entries) -> PrimaryCore:
     """A reign that is open, in epoch 1, with a and b."""
-    start = entries.places["0/0"]
+    start = entries.positions["0/0"]
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.tick(0.0)
     for peer in (A, B):
         core.connected(peer, 0.0)
         core.received(peer, m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0)
     (first,) = entries.make(start, ["1/1"])
-    core.committed([first], 0.0)
+    core.replicate([first], 0.0)
     for number, peer in enumerate((A, B), 1):
-        core.received(peer, m.Appended(DATABASE, number, 1, first.place), 0.0)
+        core.received(peer, m.Appended(DATABASE, number, 1, first.position), 0.0)
     core.replayed()
     assert core.phase is Phase.OPEN
     return core
@@ -75,25 +75,25 @@ def test_a_newcomer_that_is_connected_from_an_earlier_membership_is_asked_at_onc
     assert not any(isinstance(one, Ship) for one in core.change_members(members_of("a,b,d").current, 0.0))
 
 
-def test_what_is_confirmed_is_unknown_until_the_reign_has_a_log() -> None:
+def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.lost(A)
-    assert core.confirmed is None
+    assert core.committed is None
     assert core.queries is None
     assert core.fetched(A, m.Unknown(DATABASE, 0), [], 0.0) == []
     assert core.missing(A, 0, 0.0) == []
     assert core.change_members(MEMBERS.current, 0.0) == []
     entries = Entries()
-    assert core.committed(entries.make(entries.places["0/0"], ["1/1"]), 0.0) == []
+    assert core.replicate(entries.make(entries.positions["0/0"], ["1/1"]), 0.0) == []
     core.replayed()
     assert core.phase is Phase.TAKING_OVER
     entries = Entries()
     core = reign(entries)
-    assert core.confirmed == entries.places["1/1"]
+    assert core.committed == entries.positions["1/1"]
 
 
 def test_followers_that_are_connected_are_asked_as_the_reign_begins() -> None:
-    start = Entries().places["0/0"]
+    start = Entries().positions["0/0"]
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.tick(0.0)
     for peer in (A, B, C):
@@ -125,7 +125,7 @@ def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_poss
 
 
 def test_promises_of_others_than_the_members_count_for_nothing() -> None:
-    start = Entries().places["0/0"]
+    start = Entries().positions["0/0"]
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.tick(0.0)
     for peer in (A, "a/2", "x/x.1"):
@@ -138,12 +138,12 @@ def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:
     entries = Entries()
     core = reign(entries)
     assert core.queries is not None
-    assert core.confirmed is not None
-    (pending,) = entries.make(core.confirmed, ["1/2"])
-    core.committed([pending], 0.0)
+    assert core.committed is not None
+    (pending,) = entries.make(core.committed, ["1/2"])
+    core.replicate([pending], 0.0)
     for number in range(3 * WAITING_QUERIES):
         core.queries.admit(None, 0.0, goes_on=number >= 2 * WAITING_QUERIES)
-        assert core.queries.finished(Waiting(number, pending.place, True, 30.0), 0.0) == []
+        assert core.queries.finished(Waiting(number, pending.position, True, 30.0), 0.0) == []
     with pytest.raises(Overloaded):
         core.queries.admit(None, 0.0, goes_on=True)
-    assert len(core.queries.confirmed(pending.place, 0.0)) == 3 * WAITING_QUERIES
+    assert len(core.queries.committed(pending.position, 0.0)) == 3 * WAITING_QUERIES

@@ -20,7 +20,7 @@ Log = tuple[Bookmark, Bookmark, Members, int]
 """A follower's tail, its confirmed mark, the members in its log, and what it promised last."""
 
 
-def place(epoch: int, sequence: int) -> Bookmark:
+def position(epoch: int, sequence: int) -> Bookmark:
     return Bookmark(epoch, sequence, START.history, bytes([epoch, sequence] * 6))
 
 
@@ -37,8 +37,8 @@ def followers(draw: st.DrawFn) -> dict[Member, Log]:
     chosen: dict[Member, Log] = {}
     for member in EVERYONE:
         epoch, sequence = draw(st.sampled_from([(1, 1), (1, 2), (1, 5), (2, 3), (2, 4)]))
-        mark = place(1, draw(st.integers(1, min(sequence, 2))))
-        chosen[member] = place(epoch, sequence), mark, members_at(epoch, sequence), draw(st.integers(0, 4))
+        mark = position(1, draw(st.integers(1, min(sequence, 2))))
+        chosen[member] = position(epoch, sequence), mark, members_at(epoch, sequence), draw(st.integers(0, 4))
     return chosen
 
 
@@ -94,13 +94,13 @@ def check(
     assert logs[adopted.source][0] == adopted.tail
     assert adopted.members == logs[adopted.source][2]
     assert is_quorum(adopted.members, agreeing)
-    assert adopted.confirmed.sequence == max(logs[member][1].sequence for member in agreeing)
+    assert adopted.committed.sequence == max(logs[member][1].sequence for member in agreeing)
 
 
 def test_all_that_answer_lead_to_the_end() -> None:
     takeover = Takeover("db", OLD, "directory", jitter=0.0)
     promised = {member: number for number, member in enumerate(OLD.everyone)}
-    log = place(1, 1), START, OLD, 0
+    log = position(1, 1), START, OLD, 0
     for _ in range(4):
         for ask in takeover.tick(0.0):
             takeover.received(ask.member, answer(log, promised, ask.member, ask.message), 0.0)

@@ -5,18 +5,21 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.chunk import Kind, Piece
+from raylite.actors.core.chunk import Chunk, Kind
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark, origin
 
 START = origin("db")
 
 
-def entry(sequence: int, count: int, size: int) -> list[Piece]:
+def entry(sequence: int, count: int, size: int) -> list[Chunk]:
     """An entry in so many pieces of so many bytes."""
-    places = [Bookmark(1, sequence, START.history, bytes([sequence, number] * 6)) for number in range(count)]
+    positions = [
+        Bookmark(1, sequence, START.history, bytes([sequence, number] * 6)) for number in range(count)
+    ]
     return [
-        Piece(place, Kind.WRITE, number, number == count - 1, size) for number, place in enumerate(places)
+        Chunk(position, Kind.WRITE, number, number == count - 1, size)
+        for number, position in enumerate(positions)
     ]
 
 
@@ -29,12 +32,12 @@ def test_a_window_is_the_end_of_a_list(
     shapes: list[tuple[int, int]], shrinks: list[tuple[int, int]], missing: int
 ) -> None:
     everything = [
-        piece for sequence, shape in enumerate(shapes, 1) for piece in entry(sequence, shape[0], shape[1])
+        chunk for sequence, shape in enumerate(shapes, 1) for chunk in entry(sequence, shape[0], shape[1])
     ]
     everything = everything[: len(everything) - missing]  # the last entry may be incomplete
     window = Window(START)
-    for piece in everything:
-        window.add(piece)
+    for chunk in everything:
+        window.add(chunk)
     check(window, everything)
     for limit, keep in shrinks:
         before, first = window.size, window.first
@@ -45,23 +48,23 @@ def test_a_window_is_the_end_of_a_list(
         assert window.size <= limit or next_entry(everything, window.first) > keep
 
 
-def next_entry(pieces: list[Piece], first: int) -> int:
+def next_entry(chunks: list[Chunk], first: int) -> int:
     """Where the entry that begins at `first` ends; far away if it does not."""
-    return next((end for end in range(first + 1, len(pieces) + 1) if pieces[end - 1].last), 1 << 30)
+    return next((end for end in range(first + 1, len(chunks) + 1) if chunks[end - 1].last), 1 << 30)
 
 
-def check(window: Window, everything: list[Piece]) -> None:
+def check(window: Window, everything: list[Chunk]) -> None:
     """The window tells what the list does."""
-    places = [START, *(piece.place for piece in everything)]
+    positions = [START, *(chunk.position for chunk in everything)]
     inside = range(window.first, len(everything) + 1)
     assert window.end == len(everything)
-    assert window.start == places[window.first]
+    assert window.start == positions[window.first]
     assert window.first == 0 or everything[window.first - 1].last
-    assert window.size == sum(piece.size for piece in everything[window.first :])
-    assert [window.find(place) for place in places] == [
-        ordinal if ordinal in inside else None for ordinal in range(len(places))
+    assert window.size == sum(chunk.size for chunk in everything[window.first :])
+    assert [window.find(position) for position in positions] == [
+        ordinal if ordinal in inside else None for ordinal in range(len(positions))
     ]
-    assert [window.place(ordinal) for ordinal in inside] == [places[ordinal] for ordinal in inside]
+    assert [window.position(ordinal) for ordinal in inside] == [positions[ordinal] for ordinal in inside]
     assert list(window.run(window.first, window.end)) == everything[window.first :]
     for ordinal in inside:
         ends = [end for end in range(window.first + 1, ordinal + 1) if everything[end - 1].last]

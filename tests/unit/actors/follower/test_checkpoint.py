@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.actors.follower.test_records import members, places
+from tests.unit.actors.follower.test_records import members, positions
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import entries
 
@@ -25,7 +25,7 @@ kept = st.builds(
     st.text(min_size=1, max_size=20),
     st.text(max_size=20),
     st.integers(0, 1 << 32),
-    places,
+    positions,
     st.none() | members,
     st.just(((1, 1), (3, 70))),
     st.integers(0, 1 << 50),

@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, place_of
+from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
 from raylite.actors.core.log import Part
 from raylite.actors.core.log_effects import (
-    StoreConfirmed,
-    StoreCut,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base, Location
 from raylite.actors.follower.journal import Journal
@@ -52,25 +52,25 @@ def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     disk = Disk()
     journal = opened(disk)
     made = entries("a", 3)
-    locations = journal.write([*begin("a"), *made, Record("a", StoreConfirmed(place_of(made[1])))])
+    locations = journal.write([*begin("a"), *made, Record("a", StoreCommitted(position_of(made[1])))])
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
     assert (held.incarnation, held.promised, held.gave_up) == ("incarnation of a", 1, False)
     log, index = held.held, held.index
-    assert (log.base, log.confirmed, index.tail) == (origin("a"), place_of(made[1]), place_of(made[2]))
+    assert (log.base, log.committed, index.tail) == (origin("a"), position_of(made[1]), position_of(made[2]))
     assert index.members is not None
-    pieces = [record.change.piece for record in made if isinstance(record.change, StorePiece)]
-    assert (index.pieces, index.locations) == (pieces, locations[3:6])
+    chunks = [record.change.chunk for record in made if isinstance(record.change, StoreChunk)]
+    assert (index.chunks, index.locations) == (chunks, locations[3:6])
 
 
-def test_pieces_are_read_back_at_once_after_a_rotation_and_after_a_start() -> None:
+def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> None:
     disk = Disk()
     journal = opened(disk)
     made = entries("a", 60)
     locations = journal.write(begin("a"))
     for record in made:
         locations += journal.write([record])
-    expected = [record.change.encoded for record in made if isinstance(record.change, StorePiece)]
+    expected = [record.change.encoded for record in made if isinstance(record.change, StoreChunk)]
     assert journal.read_many(locations[3:]) == expected
     assert len(numbers(disk, DIRECTORY)) > 2
     journal.sync()
@@ -89,8 +89,8 @@ def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
     records = [
         *begin("a"),
         *made[:3],
-        Record("a", StoreConfirmed(place_of(made[0]))),
-        Record("a", StoreCut(place_of(made[1]))),
+        Record("a", StoreCommitted(position_of(made[0]))),
+        Record("a", StoreTruncate(position_of(made[1]))),
         Record("a", StorePromise(5)),
     ]
     kept = Recovered("a")
@@ -101,29 +101,29 @@ def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
     assert shown(found) == shown(kept)
 
 
-def test_the_pieces_of_an_entry_that_was_not_completed_are_cut_for_good() -> None:
+def test_the_chunks_of_an_entry_that_was_not_completed_are_cut_for_good() -> None:
     disk = Disk()
     journal = opened(disk)
-    large = entry("a", origin("a"), pieces=3)
+    large = entry("a", origin("a"), chunks=3)
     journal.write([*begin("a"), *large[:2]])
     journal.sync()
     journal = reopened(disk, journal)
-    assert journal.recovered["a"].index.pieces == []
+    assert journal.recovered["a"].index.chunks == []
     journal.write(entries("a", 1))
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
     assert not held.gave_up
-    assert held.end == place_of(entries("a", 1)[0])
+    assert held.end == position_of(entries("a", 1)[0])
 
 
-def test_a_confirmed_mark_needs_no_sync_of_its_own() -> None:
+def test_a_committed_mark_needs_no_sync_of_its_own() -> None:
     disk = Disk()
     journal = opened(disk)
     made = entries("a", 1)
     journal.write([*begin("a"), *made])
     assert journal.unsynced
     journal.sync()
-    journal.write([Record("a", StoreConfirmed(place_of(made[0])))])
+    journal.write([Record("a", StoreCommitted(position_of(made[0])))])
     assert not journal.unsynced
     journal.write([Record("a", StorePromise(2))])
     assert journal.unsynced
@@ -136,11 +136,11 @@ def test_a_database_that_was_given_up_may_be_joined_anew() -> None:
     journal.sync()
     journal = reopened(disk, journal)
     held = journal.recovered["a"]
-    assert (held.gave_up, held.incarnation, held.index.pieces) == (True, "incarnation of a", [])
+    assert (held.gave_up, held.incarnation, held.index.chunks) == (True, "incarnation of a", [])
     journal.write([Record("a", StoreJoined("second")), *entries("a", 1)])
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
-    assert (held.gave_up, held.incarnation, held.promised, len(held.index.pieces)) == (False, "second", 0, 1)
+    assert (held.gave_up, held.incarnation, held.promised, len(held.index.chunks)) == (False, "second", 0, 1)
 
 
 def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> None:
@@ -152,7 +152,7 @@ def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> Non
     for _ in range(2):
         journal = reopened(disk, journal)
         held = journal.recovered["a"]
-        assert (held.dropped, held.gave_up, held.index.pieces, held.index.members) == (True, False, [], None)
+        assert (held.dropped, held.gave_up, held.index.chunks, held.index.members) == (True, False, [], None)
         assert not journal.recovered["b"].dropped
     with pytest.raises(Corrupt):
         held.apply(StoreJoined("again"), Location(1, 0, 0))
@@ -165,12 +165,12 @@ def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> Non
     "change",
     [
         StorePromise(1),
-        StoreCut(origin("b")),
-        StoreConfirmed(origin("b")),
+        StoreTruncate(origin("b")),
+        StoreCommitted(origin("b")),
     ],
 )
 def test_changes_of_a_database_that_was_never_joined_are_damage(
-    change: StorePromise | StoreCut | StoreConfirmed,
+    change: StorePromise | StoreTruncate | StoreCommitted,
 ) -> None:
     disk = Disk()
     journal = opened(disk)
@@ -185,14 +185,14 @@ def test_changes_that_cannot_follow_raise_and_change_nothing() -> None:
     held = Recovered("a")
     location = opened(Disk()).write(begin("a"))[0]
     made = entries("a", 3)
-    for record in [*begin("a"), *made[:2], Record("a", StoreConfirmed(place_of(made[0])))]:
+    for record in [*begin("a"), *made[:2], Record("a", StoreCommitted(position_of(made[0])))]:
         held.apply(record.change, location)
     before = shown(held)
     for change in (
         made[1].change,
-        StoreCut(origin("a")),
-        StoreCut(place_of(made[2])),
-        StoreConfirmed(place_of(made[2])),
+        StoreTruncate(origin("a")),
+        StoreTruncate(position_of(made[2])),
+        StoreCommitted(position_of(made[2])),
     ):
         with pytest.raises(Corrupt):
             held.apply(change, location)
@@ -216,10 +216,10 @@ def test_records_larger_than_a_segment_get_a_larger_one() -> None:
     made = entries("a", 1, size=65536)
     journal.write(begin("a"))
     location = journal.write(made)[0]
-    journal.write(entries("a", 1, end=place_of(made[0])))
+    journal.write(entries("a", 1, end=position_of(made[0])))
     journal.sync()
     journal = reopened(disk, journal)
-    assert len(journal.recovered["a"].index.pieces) == 2
+    assert len(journal.recovered["a"].index.chunks) == 2
     assert len(journal.read(location)) > 65536
 
 
@@ -309,7 +309,7 @@ def test_a_full_disk_refuses_writes_before_anything_is_written_and_goes_on_once_
     disk.capacity = 1 << 20
     journal.write(made[count:])
     journal.sync()
-    assert len(reopened(disk, journal).recovered["a"].index.pieces) == 60
+    assert len(reopened(disk, journal).recovered["a"].index.chunks) == 60
 
 
 def _write_until_full(journal: Journal, records: list[Record]) -> int:
@@ -382,12 +382,12 @@ def test_a_mark_always_has_room() -> None:
         disk.capacity = 0
         journal.write(begin("a"))
         first = entries("a", 1, size=size)
-        count = _write_until_full(journal, first + entries("a", 30, end=place_of(first[0])))
+        count = _write_until_full(journal, first + entries("a", 30, end=position_of(first[0])))
         journal.mark()
         journal.close()
         assert len(disk.bytes_of(DIRECTORY / f"{1:016x}.journal")) == 24 << 10
         disk.capacity = 1 << 20
-        assert len(opened(disk).recovered["a"].index.pieces) == count
+        assert len(opened(disk).recovered["a"].index.chunks) == count
 
 
 def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
@@ -400,7 +400,7 @@ def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
     journal.sync()
     journal = reopened(disk, journal)
     held = journal.recovered["a"]
-    assert len(held.index.pieces) == count
+    assert len(held.index.chunks) == count
     assert journal.read(held.index.locations[-1])
     with pytest.raises(StorageFull):
         journal.write(made[count : count + 40])
@@ -481,7 +481,7 @@ def test_a_real_journal_survives_a_start(tmp_path: Path) -> None:
         Journal.open(directory, OWNER, lock_seconds=0)
     journal.close()
     again = Journal.open(directory, OWNER, segment_bytes=64 << 10)
-    assert len(observe(again)["a"].pieces) == 40
+    assert len(observe(again)["a"].chunks) == 40
     again.close()
 
 
@@ -505,8 +505,8 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
-    place = origin("shop")
-    part = Part(Base(place, Members(())), place, 7, 8)
+    position = origin("shop")
+    part = Part(Base(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
-        journal.read_older("shop", part, place, 1000)
+        journal.read_older("shop", part, position, 1000)
     journal.close()

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, place_of
+from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
 from raylite.actors.core.chunk import Header, Kind, Pages, describe, encode
-from raylite.actors.core.log_effects import StoreDropped, StorePiece, StorePromise
+from raylite.actors.core.log_effects import StoreChunk, StoreDropped, StorePromise
 from raylite.actors.core.log_index import Location
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import HEAD_BYTES, Encoder, Record, StoreJoined, take_apart
@@ -43,7 +43,7 @@ def three_segments(disk: Disk) -> tuple[Location, ...]:
     """Databases old, a, b: `old` in segment 1 alone, a and b in segment 2, b in segment 3; b's and a's in 2."""
     stored(disk, begin("old") + entries("old", 2))
     (found,) = stored(disk, begin("a") + begin("b") + entries("a", 2) + entries("b", 2))
-    stored(disk, entries("b", 2, end=place_of(entries("b", 2)[-1])))
+    stored(disk, entries("b", 2, end=position_of(entries("b", 2)[-1])))
     return tuple(found)
 
 
@@ -64,7 +64,7 @@ def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_chang
                 assert found[database] == expected[database]
 
 
-@pytest.mark.parametrize("kind", ["promise", "piece"])
+@pytest.mark.parametrize("kind", ["promise", "chunk"])
 def test_a_record_that_turns_up_in_another_ones_place_is_damage(kind: str) -> None:
     disk = Disk()
     changes = [Record("a", StorePromise(8)), Record("a", StorePromise(9))]
@@ -79,11 +79,11 @@ def test_a_record_that_turns_up_in_another_ones_place_is_damage(kind: str) -> No
     assert given_up(opened(disk)) == {"a", "b"}
 
 
-def test_a_piece_whose_bytes_do_not_continue_the_log_is_damage_though_its_checksum_fits() -> None:
+def test_a_chunk_whose_bytes_do_not_continue_the_log_is_damage_though_its_checksum_fits() -> None:
     disk = Disk()
     (first,) = entries("a", 1)
-    assert isinstance(first.change, StorePiece)
-    wrong = Record("a", StorePiece(first.change.piece, first.change.encoded[:-1] + b"x"))
+    assert isinstance(first.change, StoreChunk)
+    wrong = Record("a", StoreChunk(first.change.chunk, first.change.encoded[:-1] + b"x"))
     stored(disk, [*begin("a"), *begin("b"), wrong])
     assert given_up(opened(disk)) == {"a"}
 
@@ -101,7 +101,7 @@ def test_what_was_given_up_stays_so_even_if_the_damage_heals() -> None:
     journal.close()
     disk.flip(segment(2), location.offset + location.size - 1)
     held = opened(disk).recovered["b"]
-    assert (held.gave_up, held.incarnation, len(held.index.pieces)) == (False, "again", 1)
+    assert (held.gave_up, held.incarnation, len(held.index.chunks)) == (False, "again", 1)
 
 
 def test_damage_to_what_a_deleted_database_once_held_concerns_nobody() -> None:
@@ -215,12 +215,12 @@ def test_an_unsynced_batch_of_which_a_part_is_missing_is_a_torn_tail_and_nobody_
     first = entries("a", 1)
     journal.write(begin("a") + first)
     journal.sync()
-    locations = journal.write(entries("a", 3, end=place_of(first[0])))
+    locations = journal.write(entries("a", 3, end=position_of(first[0])))
     disk.kill()
     disk.flip(segment(1), locations[1].offset + 60)
     journal = opened(disk)
     assert not given_up(journal)
-    assert len(journal.recovered["a"].index.pieces) == 2
+    assert len(journal.recovered["a"].index.chunks) == 2
 
 
 def test_records_of_a_torn_tail_do_not_come_back_behind_what_is_written_next() -> None:
@@ -250,14 +250,14 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
         Header(Kind.WRITE, True, 1, 1, 0, 0, 4096, 1), Pages((1,), (forged.take().ljust(4096, b"\0"),))
     )
     disk = Disk()
-    piece = Record("a", StorePiece(describe(origin("a"), encoded), encoded))
-    (found,) = stored(disk, [*begin("a"), piece])
+    chunk = Record("a", StoreChunk(describe(origin("a"), encoded), encoded))
+    (found,) = stored(disk, [*begin("a"), chunk])
     disk.flip(segment(1), found[-1].offset)
     journal = opened(disk)
     assert given_up(journal) == set(journal.recovered) == {"a"}
 
 
-def test_reading_a_damaged_piece_raises() -> None:
+def test_reading_a_damaged_chunk_raises() -> None:
     disk = Disk()
     journal = opened(disk)
     location = journal.write(begin("a") + entries("a", 1))[-1]

@@ -85,7 +85,7 @@ def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, valu
     assert [int(name[:16], 16) for name in disk.names(QUARANTINE)] == [2, 3]
 
 
-def later_piece(disk, patch):
+def later_chunk(disk, patch):
     first, *_ = entries("new", 1)
     change = msgspec.structs.replace(first.change, encoded=b"\x09" + first.change.encoded[1:])
     stored(disk, [*begin("new"), Record("new", change)])
@@ -110,7 +110,7 @@ def later_checkpoint(disk, patch):
     patch.setattr(checkpoint, "_VERSION", 9)
 
 
-@pytest.mark.parametrize("write", [later_piece, later_kind, later_record, later_segment, later_checkpoint])
+@pytest.mark.parametrize("write", [later_chunk, later_kind, later_record, later_segment, later_checkpoint])
 def test_unknown_version_is_refused_without_a_write(write):
     disk = Disk()
     three_segments(disk)

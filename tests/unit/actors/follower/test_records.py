@@ -9,21 +9,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.chunk import Kind as PieceKind
-from raylite.actors.core.chunk import Piece
+from raylite.actors.core.chunk import Chunk
+from raylite.actors.core.chunk import Kind as ChunkKind
 from raylite.actors.core.log_effects import (
     StoreBase,
-    StoreConfirmed,
-    StoreCut,
+    StoreBootstrap,
+    StoreChunk,
+    StoreCommitted,
     StoreDropped,
-    StoreFounded,
     StoreGaveUp,
-    StorePiece,
     StorePromise,
+    StoreTruncate,
 )
 from raylite.actors.core.log_index import Base
 from raylite.actors.follower.records import (
-    PLACE_BYTES,
+    POSITION_BYTES,
     SYNCED,
     Change,
     Encoder,
@@ -34,7 +34,7 @@ from raylite.actors.follower.records import (
     StoreJoined,
     decode_change,
     decode_head,
-    decode_place,
+    decode_position,
     take_apart,
 )
 from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, encode_header
@@ -43,7 +43,7 @@ from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
 
 SALT = b"8 bytes!"
-places = st.builds(
+positions = st.builds(
     Bookmark,
     st.integers(0, (1 << 32) - 1),
     st.integers(0, (1 << 64) - 1),
@@ -54,12 +54,12 @@ members = st.builds(
     Members, st.lists(st.builds(Member, st.text(), st.text()), max_size=5).map(tuple[Member, ...])
 )
 changes: st.SearchStrategy[Change] = st.one_of(
-    st.builds(StoreConfirmed, places),
+    st.builds(StoreCommitted, positions),
     st.builds(StorePromise, st.integers(0, (1 << 32) - 1)),
-    st.builds(StoreCut, places),
-    st.builds(StoreFounded, members),
+    st.builds(StoreTruncate, positions),
+    st.builds(StoreBootstrap, members),
     st.builds(
-        StoreBase, st.builds(Base, places, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50))
+        StoreBase, st.builds(Base, positions, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50))
     ),
     st.builds(StoreJoined, st.text(min_size=1)),
     st.just(StoreGaveUp()),
@@ -91,19 +91,19 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[Record],
     assert (index, encoder.end) == (len(data), offset + len(data))
 
 
-@given(places, st.binary())
-def test_a_piece_is_its_place_and_its_bytes(place: Bookmark, encoded: bytes) -> None:
-    piece = Piece(place, PieceKind.WRITE, 0, True, len(encoded))
-    parts = take_apart(Record("a", StorePiece(piece, encoded)))
+@given(positions, st.binary())
+def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) -> None:
+    chunk = Chunk(position, ChunkKind.WRITE, 0, True, len(encoded))
+    parts = take_apart(Record("a", StoreChunk(chunk, encoded)))
     encoder = Encoder(1, SALT, 0, 0, set())
     encoder.add(parts)
     data = encoder.take()
     head = head_of(data, 0, 0)
     assert parts.size == len(data) == head.end
-    assert decode_place(memoryview(data)[head.payload :]) == place
+    assert decode_position(memoryview(data)[head.payload :]) == position
     with pytest.raises(Corrupt, match="27 bytes"):
-        decode_place(memoryview(data)[head.payload :][:27])
-    assert data[head.payload + PLACE_BYTES :] == encoded
+        decode_position(memoryview(data)[head.payload :][:27])
+    assert data[head.payload + POSITION_BYTES :] == encoded
 
 
 @given(records, st.data())
@@ -128,7 +128,7 @@ def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, paylo
         change = decode_change(kind, memoryview(payload))
     except Corrupt:
         return
-    assert kind not in (Kind.PIECE, Kind.SYNCED)
+    assert kind not in (Kind.CHUNK, Kind.SYNCED)
     assert kind in tuple(Kind)
     assert isinstance(change, Change)
 
@@ -168,7 +168,7 @@ def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
     assert decode_head(memoryview(encoder.take()), 0, 0, b"saltsalt") is None
 
 
-@pytest.mark.parametrize("kind", [Kind.CONFIRMED, Kind.CUT, Kind.GAVE_UP, Kind.DROPPED])
+@pytest.mark.parametrize("kind", [Kind.COMMITTED, Kind.CUT, Kind.GAVE_UP, Kind.DROPPED])
 def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: Kind) -> None:
     with pytest.raises(Corrupt):
         decode_change(kind, memoryview(origin("a").pack() + b"x"))

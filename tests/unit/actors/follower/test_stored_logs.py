@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 import pytest
 from tests.unit.actors.follower.test_journal_damage import stored
 from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, begin, entries, entry, opened, piece_of, place_of
+from tests.unit.log_model import DIRECTORY, begin, chunk_of, entries, entry, opened, position_of
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreBase
@@ -72,12 +72,13 @@ class Life:
         return answer
 
 
-def append(first: int, end: int, *, number: int = 0, confirmed: int = 0, epoch: int = 1) -> m.Append:
+def append(first: int, end: int, *, number: int = 0, committed: int = 0, epoch: int = 1) -> m.Append:
     """Some entries of database a, from its leader of this epoch."""
-    places = [origin("a"), *map(place_of, ENTRIES)]
-    encoded = [piece_of(one).encoded for one in ENTRIES[first:end]]
+    positions = [origin("a"), *map(position_of, ENTRIES)]
+    encoded = [chunk_of(one).encoded for one in ENTRIES[first:end]]
     return m.Append(
-        "a", INCARNATION, number or end, epoch, "directory", places[first], encoded, places[end], places[confirmed]
+        "a", INCARNATION, number or end, epoch, "directory", positions[first], encoded,
+        positions[end], positions[committed]
     )  # fmt: skip
 
 
@@ -113,7 +114,7 @@ def test_what_comes_in_one_turn_is_synced_once_and_answered_in_order_after_that(
 
     play(disk, body)
     disk.lose_power()
-    assert len(opened(disk).recovered["a"].index.pieces) == 10
+    assert len(opened(disk).recovered["a"].index.chunks) == 10
 
 
 def test_an_answer_for_which_nothing_was_written_touches_no_disk() -> None:
@@ -127,13 +128,13 @@ def test_an_answer_for_which_nothing_was_written_touches_no_disk() -> None:
     play(disk, body)
 
 
-def test_confirmed_marks_alone_are_written_and_not_synced() -> None:
+def test_committed_marks_alone_are_written_and_not_synced() -> None:
     disk = Disk()
 
     async def body(life: Life) -> None:
         await life.ask(append(0, 1))
         steps = len(disk.log)
-        await life.ask(append(1, 1, confirmed=1))
+        await life.ask(append(1, 1, committed=1))
         assert disk.log[steps:] == ["pwrite"]
 
     play(disk, body)
@@ -144,25 +145,25 @@ def test_a_full_disk_takes_what_trims_a_log_however_many_reigns_that_log_tells_o
     disk = Disk()
     made = entries("a", 1200, size=1024)
     reigns = Base(
-        place_of(made[0]),
+        position_of(made[0]),
         Members((Member("follower:1", INCARNATION),)),
         tuple((epoch, 1) for epoch in range(1, 200)),
     )
 
     async def main() -> None:
         stored(disk, [*begin("a"), Record("a", StoreBase(reigns))])
-        life, end, answer = Life(disk, 1 << 20), reigns.place, None
+        life, end, answer = Life(disk, 1 << 20), reigns.position, None
         disk.capacity = 0
         for one in made[1:]:
-            place = place_of(one)
-            sent = m.Append("a", INCARNATION, 1, 300, "", end, [piece_of(one).encoded], place, end)
+            position = position_of(one)
+            sent = m.Append("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
             answer = await life.ask(sent)
-            if isinstance(answer, m.NoRoom):
+            if isinstance(answer, m.DiskFull):
                 break
-            end = place
-        assert isinstance(answer, m.NoRoom)
-        assert await life.ask(m.Trim("a", INCARNATION, place_of(made[9]))) == m.Trimmed(
-            "a", place_of(made[9])
+            end = position
+        assert isinstance(answer, m.DiskFull)
+        assert await life.ask(m.Compact("a", INCARNATION, position_of(made[9]))) == m.Compacted(
+            "a", position_of(made[9])
         )
         assert not life.crashes
 
@@ -178,12 +179,12 @@ def test_a_full_disk_gives_back_what_nobody_needs() -> None:
         life = Life(disk, 24 << 10)
         trimmed = end = origin("a")
         for one in entries("a", 100, size=1024):
-            place = place_of(one)
-            sent = m.Append("a", INCARNATION, 1, 300, "", end, [piece_of(one).encoded], place, end)
+            position = position_of(one)
+            sent = m.Append("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
             assert isinstance(await life.ask(sent), m.Appended)
-            trimmed, end = end, place
+            trimmed, end = end, position
         disk.capacity = 0
-        assert isinstance(await life.ask(m.Trim("a", INCARNATION, trimmed)), m.Trimmed)
+        assert isinstance(await life.ask(m.Compact("a", INCARNATION, trimmed)), m.Compacted)
         first = life.journal.oldest
         life.logs.tick(1000.0)
         assert first < life.journal.oldest == life.journal.newest
@@ -215,21 +216,21 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
         joined, end = await life.ask(m.Join("b")), origin("b")
         assert isinstance(joined, m.Joined)
         answers: list[Payload] = []
-        for one in map(piece_of, entries("b", 60)):
-            place = one.piece.place
-            sent = m.Append("b", joined.incarnation, 7, 1, "", end, [one.encoded], place, origin("b"))
+        for one in map(chunk_of, entries("b", 60)):
+            position = one.chunk.position
+            sent = m.Append("b", joined.incarnation, 7, 1, "", end, [one.encoded], position, origin("b"))
             answers.append(await life.ask(sent))
-            end = place
+            end = position
         assert isinstance(answers[0], m.Appended)
-        assert answers[-1] == m.NoRoom("b", 7, 1)
+        assert answers[-1] == m.DiskFull("b", 7, 1)
         assert life.logs.full
-        assert await life.ask(append(1, 2)) == m.NoRoom("a", 2, 1)
-        beat = await life.ask(append(1, 1, number=3, confirmed=1))
+        assert await life.ask(append(1, 2)) == m.DiskFull("a", 2, 1)
+        beat = await life.ask(append(1, 1, number=3, committed=1))
         assert isinstance(beat, m.Appended)
         assert not beat.room
         promised = await life.ask(m.Promise("a", INCARNATION, 4, 2, "directory"))
         assert isinstance(promised, m.Promised), "small records have room for longer"
-        assert promised.tail == place_of(ENTRIES[0])
+        assert promised.tail == position_of(ENTRIES[0])
         disk.capacity = 1 << 30
         life.logs.tick(10.0)
         assert life.logs.full is None
@@ -238,7 +239,7 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
     assert not play(disk, body).crashes
     disk.lose_power()
     found = opened(disk).recovered["a"]
-    assert (found.promised, len(found.index.pieces)) == (2, 2)
+    assert (found.promised, len(found.index.chunks)) == (2, 2)
 
 
 def test_a_disk_without_any_room_refuses_each_request_that_would_change_something() -> None:
@@ -252,7 +253,7 @@ def test_a_disk_without_any_room_refuses_each_request_that_would_change_somethin
             answer := await life.ask(m.Promise("a", INCARNATION, 1, epoch, "directory")), m.Promised
         ):
             epoch += 1
-        assert answer == m.NoRoom("a", 1, epoch)
+        assert answer == m.DiskFull("a", 1, epoch)
         assert isinstance(await life.ask(m.Join("b")), Failure)
         assert isinstance(await life.ask(m.Drop("a")), Failure)
         held = await life.ask(m.Inspect("a"))
@@ -308,7 +309,7 @@ def test_closing_answers_and_keeps_what_waits() -> None:
 
     play(disk, body)
     disk.lose_power()
-    assert len(opened(disk).recovered["a"].index.pieces) == 5
+    assert len(opened(disk).recovered["a"].index.chunks) == 5
 
 
 def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_served() -> None:
@@ -328,7 +329,7 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 @pytest.mark.parametrize("begins", [False, True])
 def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_are_gone(begins: bool) -> None:
     """What is left of it could be the end of another one, whose beginning is in the checkpoint."""
-    disk, places = Disk(), [origin("b"), *map(place_of, entries("b", 3))]
+    disk, positions = Disk(), [origin("b"), *map(position_of, entries("b", 3))]
     written: list[tuple[Record, Location]] = []
 
     async def body(life: Life) -> None:
@@ -344,7 +345,7 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
         assert isinstance(joined, m.Joined)
         if begins:
             await _fill(life)
-            base = Base(places[3], Members((Member("follower:1", joined.incarnation),)))
+            base = Base(positions[3], Members((Member("follower:1", joined.incarnation),)))
             await life.ask(m.Rebase("b", joined.incarnation, 1, 1, base))
         life.logs.tick(1.0)
         assert life.journal.oldest > 1
@@ -367,23 +368,25 @@ async def _fill(life: Life) -> None:
     assert isinstance(held, m.Holding)
     end = held.tail
     while life.journal.newest == newest:
-        one = piece_of(entry("a", end, size=4096)[0])
-        sent = m.Append("a", INCARNATION, 1, 1, "directory", end, [one.encoded], one.piece.place, end)
+        one = chunk_of(entry("a", end, size=4096)[0])
+        sent = m.Append("a", INCARNATION, 1, 1, "directory", end, [one.encoded], one.chunk.position, end)
         await life.ask(sent)
-        end = one.piece.place
+        end = one.chunk.position
     await life.ask(m.Append("a", INCARNATION, 1, 1, "directory", end, [], end, end))
-    await life.ask(m.Trim("a", INCARNATION, end))
+    await life.ask(m.Compact("a", INCARNATION, end))
 
 
-async def _written(life: Life, database: str) -> m.Trim:
+async def _written(life: Life, database: str) -> m.Compact:
     """Create a log with one committed entry, and return the request that trims it."""
     joined = await life.ask(m.Join(database))
     assert isinstance(joined, m.Joined)
-    incarnation, one = joined.incarnation, piece_of(entries(database, 1)[0])
-    await life.ask(m.Found(database, incarnation, Members((Member("follower:1", incarnation),))))
-    place = one.piece.place
-    await life.ask(m.Append(database, incarnation, 1, 1, "", origin(database), [one.encoded], place, place))
-    return m.Trim(database, incarnation, place)
+    incarnation, one = joined.incarnation, chunk_of(entries(database, 1)[0])
+    await life.ask(m.Bootstrap(database, incarnation, Members((Member("follower:1", incarnation),))))
+    position = one.chunk.position
+    await life.ask(
+        m.Append(database, incarnation, 1, 1, "", origin(database), [one.encoded], position, position)
+    )
+    return m.Compact(database, incarnation, position)
 
 
 def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:

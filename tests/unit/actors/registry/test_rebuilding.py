@@ -37,8 +37,8 @@ def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
             return m.Lacking("", () if held else ("db",))
         if not logs[follower]:
             return m.Unknown("db", 0)
-        place = Bookmark(1, len(logs[follower]), b"\0" * 4, b"\0" * 12)
-        return m.Holding("db", f"{follower}.1", 1, place, place, members_of(logs[follower]), 0.0)
+        position = Bookmark(1, len(logs[follower]), b"\0" * 4, b"\0" * 12)
+        return m.Holding("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
 
     catalogue: Any = None
     rebuilding = Rebuilding(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
@@ -69,15 +69,17 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     """No segment may have a time below that of the one before in it."""
     clock = iter((100, 101, 40, 41, 42))
     writer = EntryWriter(1, origin("db"), 0, lambda: next(clock) * 1_000_000)
-    pieces = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
-    places = [origin("db"), *(one.place for one in describe_all(origin("db"), pieces))]
+    chunks = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
+    positions = [origin("db"), *(one.position for one in describe_all(origin("db"), chunks))]
 
     async def ask(_follower: str, message: m.Inspect | m.Check | m.Read) -> object:
         if isinstance(message, m.Inspect):
-            return m.Holding("db", "a.1", 1, places[-1], places[0], members_of("abcde"), 0.0)
+            return m.Holding("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
         if isinstance(message, m.Check):
             return m.Lacking("", ("db",))
-        return m.Pieces("db", message.after, pieces[places.index(message.after) :], places[-1], places[-1])
+        return m.Chunks(
+            "db", message.after, chunks[positions.index(message.after) :], positions[-1], positions[-1]
+        )
 
     catalogue: Any = None
     marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
@@ -85,4 +87,4 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     rebuilding = Rebuilding(catalogue, settings, "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of("abcde"), "enam", (), "auto", 0)
     found = asyncio.run(rebuilding.decide(entry, ["a"], list("bcde")))
-    assert found.bookmark == str(places[-1])
+    assert found.bookmark == str(positions[-1])

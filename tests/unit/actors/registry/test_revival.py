@@ -24,8 +24,8 @@ async def _asked(member: Member, states: Mapping[str, str]) -> object:
         await asyncio.sleep(3600)
     if state == LOST:
         raise Unreachable(member.follower, "it is gone")
-    place = origin("db")
-    return m.Holding("db", "x", 1, place, place, MEMBERS, 1.5 if state == HELD else 0.0)
+    position = origin("db")
+    return m.Holding("db", "x", 1, position, position, MEMBERS, 1.5 if state == HELD else 0.0)
 
 
 def _over(*states: str) -> bool:

@@ -53,8 +53,10 @@ class World:
         return PrimaryConfig(entry.database_id, entry.name, MEMBERS, entry.region, "somewhere")
 
     async def _inspect(self, database: str, member: Member) -> object:
-        place = origin(database)
-        return m.Holding(database, "x", 1, place, place, MEMBERS, 1.5 * self.leased(now() - self._began))
+        position = origin(database)
+        return m.Holding(
+            database, "x", 1, position, position, MEMBERS, 1.5 * self.leased(now() - self._began)
+        )
 
     async def _found(self, entry: DatabaseEntry) -> None:
         self.founded.append(entry.name)

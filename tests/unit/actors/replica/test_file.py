@@ -9,7 +9,7 @@ from pathlib import Path
 import apsw
 import pytest
 from tests.unit.replica_process import state_of
-from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_pieces, doomed
+from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_chunks, doomed
 
 from raylite.actors.core.chunk import Kind
 from raylite.actors.platform import machine
@@ -46,27 +46,27 @@ def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary:
     assert copy.file.tail == primary.tail
     copy.check(whole=True)
     for entry in primary.entries:
-        copy.file.publish(entry.place)
-        assert copy.file.published == copy.file.mark == entry.place
+        copy.file.publish(entry.position)
+        assert copy.file.published == copy.file.mark == entry.position
         copy.check(whole=True)
 
 
 def test_several_entries_are_published_at_once(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
-    copy.file.publish(primary.entries[3].place)
+    copy.file.publish(primary.entries[3].position)
     copy.check(whole=True)
     copy.file.publish(primary.tail)
     copy.check(whole=True)
 
 
-def test_an_entry_that_arrives_in_pieces_shows_as_one(copy: Copy, primary: Primary) -> None:
+def test_an_entry_that_arrives_in_chunks_shows_as_one(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
-    assert len(large.pieces) > 2
-    for piece, encoded in zip(large.pieces, large.encoded, strict=True):
-        copy.file.append([piece], [encoded])
+    assert len(large.chunks) > 2
+    for chunk, encoded in zip(large.chunks, large.encoded, strict=True):
+        copy.file.append([chunk], [encoded])
         copy.check()
-    copy.file.publish(large.place)
+    copy.file.publish(large.position)
     copy.check(whole=True)
 
 
@@ -75,7 +75,7 @@ def test_a_place_inside_an_entry_cannot_be_published(copy: Copy, primary: Primar
     large = primary.entries[2]
     copy.append(large)
     with pytest.raises(Corrupt, match="not the end of a log entry"):
-        copy.file.publish(large.pieces[0].place)
+        copy.file.publish(large.chunks[0].position)
     copy.check(whole=True)
 
 
@@ -94,16 +94,16 @@ def test_entries_without_pages_move_the_place_alone(copy: Copy, primary: Primary
 
 def test_entries_that_were_cut_away_leave_nothing(copy: Copy, primary: Primary) -> None:
     for number, entry in enumerate(primary.entries):
-        place = copy.file.tail
-        wrong = doomed(place, 10 + number)
-        copy.append(wrong, doomed(wrong.place, 3))
-        copy.file.cut(place)
+        position = copy.file.tail
+        wrong = doomed(position, 10 + number)
+        copy.append(wrong, doomed(wrong.position, 3))
+        copy.file.cut(position)
         copy.append(entry)
-        copy.append(doomed(entry.place, 5))
+        copy.append(doomed(entry.position, 5))
         copy.check()
-        copy.file.publish(entry.place)
+        copy.file.publish(entry.position)
         copy.check(whole=True)
-        copy.file.cut(entry.place)
+        copy.file.cut(entry.position)
     assert copy.file.checkpoint()
     copy.check(whole=True)
 
@@ -111,12 +111,12 @@ def test_entries_that_were_cut_away_leave_nothing(copy: Copy, primary: Primary) 
 def test_a_cut_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries[:2])
     large = primary.entries[2]
-    copy.file.append(large.pieces[:2], large.encoded[:2])
-    copy.append(doomed(large.pieces[1].place, 4, inside=True))
-    copy.file.cut(large.pieces[1].place)
-    assert copy.file.tail == large.pieces[1].place
-    copy.file.append(large.pieces[2:], large.encoded[2:])
-    copy.file.publish(large.place)
+    copy.file.append(large.chunks[:2], large.encoded[:2])
+    copy.append(doomed(large.chunks[1].position, 4, inside=True))
+    copy.file.cut(large.chunks[1].position)
+    assert copy.file.tail == large.chunks[1].position
+    copy.file.append(large.chunks[2:], large.encoded[2:])
+    copy.file.publish(large.position)
     copy.check(whole=True)
 
 
@@ -126,9 +126,9 @@ def test_what_is_published_cannot_be_cut_nor_what_is_unknown_be_published(
     copy.apply(*primary.entries[:3])
     copy.append(primary.entries[3])
     with pytest.raises(Corrupt):
-        copy.file.cut(primary.entries[1].place)
+        copy.file.cut(primary.entries[1].position)
     with pytest.raises(Corrupt, match="not among the entries that the replica received"):
-        copy.file.publish(primary.entries[3].place)
+        copy.file.publish(primary.entries[3].position)
     copy.check(whole=True)
 
 
@@ -141,18 +141,18 @@ def test_an_entry_that_does_not_follow_is_refused(copy: Copy, primary: Primary) 
 
 def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
     page = [(3, bytes(PAGE_SIZE))]
-    beyond = cut_into_pieces(origin(DATABASE), page, epoch=1, database_pages=2, per_piece=1)
+    beyond = cut_into_chunks(origin(DATABASE), page, epoch=1, database_pages=2, per_chunk=1)
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         copy.append(beyond)
     with pytest.raises(Corrupt):
         copy.append(primary.entries[0])
 
 
-def test_an_entry_that_ends_with_an_empty_piece_is_refused(copy: Copy) -> None:
+def test_an_entry_that_ends_with_an_empty_chunk_is_refused(copy: Copy) -> None:
     start = doomed(origin(DATABASE), 4)
-    copy.file.append(start.pieces[:1], start.encoded[:1])
-    after = cut_into_pieces(
-        start.pieces[0].place, [], epoch=9, database_pages=0, per_piece=1, kind=Kind.EMPTY, inside=True
+    copy.file.append(start.chunks[:1], start.encoded[:1])
+    after = cut_into_chunks(
+        start.chunks[0].position, [], epoch=9, database_pages=0, per_chunk=1, kind=Kind.EMPTY, inside=True
     )
     with pytest.raises(Corrupt, match="no pages"):
         copy.append(after)
@@ -196,16 +196,16 @@ def test_schema_changes_vacuum_and_truncation_come_through(copy: Copy, primary: 
     assert copy.file.database.read_bytes() == primary.path.read_bytes()
 
 
-def test_unconfirmed_entries_outlive_a_checkpoint(copy: Copy, primary: Primary) -> None:
+def test_uncommitted_entries_outlive_a_checkpoint(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
-    copy.file.append(large.pieces[:2], large.encoded[:2])
+    copy.file.append(large.chunks[:2], large.encoded[:2])
     assert copy.file.checkpoint()
     copy.check(whole=True)
-    copy.file.append(large.pieces[2:], large.encoded[2:])
+    copy.file.append(large.chunks[2:], large.encoded[2:])
     copy.append(*primary.entries[3:], doomed(primary.tail, 20))
     assert copy.file.checkpoint(), "nothing is published since, so there is nothing to do"
-    copy.file.publish(large.place)
+    copy.file.publish(large.position)
     copy.check(whole=True)
     assert copy.file.checkpoint()
     copy.check(whole=True)
@@ -223,7 +223,7 @@ def test_a_snapshot_is_kept_through_publications_and_checkpoints(copy: Copy, pri
     copy.apply(*primary.entries[3:5])
     assert not copy.file.checkpoint(), "a snapshot needs the WAL"
     assert copy.file.record.certain == origin(DATABASE)
-    assert copy.file.record.goal == primary.entries[4].place
+    assert copy.file.record.goal == primary.entries[4].position
     copy.apply(primary.entries[5])
     copy.check(whole=True)
     assert state_of(near) == copy.process.ask("state", far) == old
@@ -244,8 +244,8 @@ def test_a_reader_at_the_end_of_the_wal_delays_its_restart_and_nothing_else(
     near.execute("BEGIN")
     seen = state_of(near)
     assert not copy.file.checkpoint(), "the WAL cannot begin anew under the reader"
-    assert copy.file.record.certain == primary.entries[3].place
-    copy.file.publish(primary.entries[4].place)
+    assert copy.file.record.certain == primary.entries[3].position
+    copy.file.publish(primary.entries[4].position)
     copy.apply(primary.entries[5])
     copy.check(whole=True)
     assert state_of(near) == seen
@@ -298,7 +298,7 @@ def test_a_checkpoint_is_due_by_the_size_of_the_wal_and_not_at_each_try(copy: Co
     copy.check(whole=True)
 
 
-def test_a_reader_s_last_close_checkpoints_nothing_unconfirmed(copy: Copy, primary: Primary) -> None:
+def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     copy.append(*primary.entries[2:])
     other = connect(str(copy.file.database), apsw.SQLITE_OPEN_READWRITE)
@@ -315,10 +315,10 @@ def test_a_reader_s_last_close_checkpoints_nothing_unconfirmed(copy: Copy, prima
 def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Path) -> None:
     directory = Directory.claim(tmp_path / "other", 0)
     file = ReplicaFile.open(directory, DATABASE)
-    file.append(primary.entries[0].pieces, primary.entries[0].encoded)
+    file.append(primary.entries[0].chunks, primary.entries[0].encoded)
     file.close()
     with pytest.raises(Corrupt, match="closed"):
-        file.publish(primary.entries[0].place)
+        file.publish(primary.entries[0].position)
     with pytest.raises(Corrupt, match="closed"):
         file.cut(origin(DATABASE))
     with pytest.raises(Corrupt, match="closed"):

@@ -60,11 +60,11 @@ def writer() -> Iterator[Process]:
 
 
 def append(entry: Entry, first: int = 0, end: int | None = None) -> Step:
-    return Step("append", None, entry.pieces[first:end], entry.encoded[first:end])
+    return Step("append", None, entry.chunks[first:end], entry.encoded[first:end])
 
 
 def publish(entry: Entry) -> Step:
-    return Step("publish", entry.place)
+    return Step("publish", entry.position)
 
 
 def before(primary: Primary) -> list[Step]:
@@ -81,7 +81,7 @@ def after(primary: Primary, other: Primary) -> list[Step]:
         publish(entries[2]),
         append(wrong[0]), append(wrong[1]),
         publish(entries[3]),
-        Step("cut", entries[4].place),
+        Step("cut", entries[4].position),
         append(entries[5], 0, 2),
         publish(entries[4]),
         Step("checkpoint"),
@@ -127,20 +127,20 @@ class Fallen:
         self.code, self.progress = say(self.writer.ask("go"))
 
     @property
-    def confirmed(self) -> list[Bookmark]:
+    def committed(self) -> list[Bookmark]:
         """The newest entry that was published, and the one that was being published, if any."""
-        places = [origin(DATABASE), self.primary.entries[1].place]
+        positions = [origin(DATABASE), self.primary.entries[1].position]
         published = [
             Bookmark.parse(line.split()[1]) for line in self.progress if line.startswith("published")
         ]
         publishing = [
             Bookmark.parse(line.split()[1]) for line in self.progress if line.startswith("publishing")
         ]
-        return [(places + published)[-1], *publishing[len(published) :]]
+        return [(positions + published)[-1], *publishing[len(published) :]]
 
     def check_readers(self) -> None:
         """Attached readers see a confirmed state, whole; the snapshot is what it was."""
-        states = [self.primary.state(place) for place in self.confirmed]
+        states = [self.primary.state(position) for position in self.committed]
         assert self.reader.ask("state", "old") == self.seen or not self.held
         assert self.reader.ask("state", "idle") in states
         assert self.reader.ask("check", "idle") == "ok"
@@ -156,7 +156,7 @@ class Fallen:
         for suffix in ("", "-wal"):
             source = self.database.with_name(f"database{suffix}")
             side.with_name(f"side{suffix}").write_bytes(source.read_bytes())
-        states = [self.primary.state(place) for place in self.confirmed]
+        states = [self.primary.state(position) for position in self.committed]
         assert self.reader.ask("recover", path=side) in states
         for suffix in ("", "-wal", "-shm"):
             side.with_name(f"side{suffix}").unlink()
@@ -165,8 +165,8 @@ class Fallen:
         """A new generation shows nothing but what its record vouches for, then all that is confirmed."""
         copy = Copy(self.path, self.primary, self.reader)
         file = copy.file
-        assert file.published.sequence <= self.confirmed[0].sequence
-        entries = [e for e in self.primary.entries if e.place.sequence > file.published.sequence]
+        assert file.published.sequence <= self.committed[0].sequence
+        entries = [e for e in self.primary.entries if e.position.sequence > file.published.sequence]
         for entry in entries:
             if file.ready:
                 assert state_of(copy.near()) == self.primary.state(file.published)
@@ -244,7 +244,7 @@ class Watched(Numbered):
         return self.copy_of
 
 
-def test_a_reader_sees_a_confirmed_state_before_any_store_and_waits_where_the_header_is_torn(
+def test_a_reader_sees_a_committed_state_before_any_store_and_waits_where_the_header_is_torn(
     tmp_path: Path, primary: Primary, other: Primary, process: Process
 ) -> None:
     watched = Watched()
@@ -257,14 +257,14 @@ def test_a_reader_sees_a_confirmed_state_before_any_store_and_waits_where_the_he
     for step in before(primary)[:-1] + after(primary, other):
         match step:
             case Step(op="append"):
-                copy.file.append(step.pieces, step.encoded)
-            case Step(op="publish", place=Bookmark() as place):
-                watched.allowed.append(primary.state(place))
-                copy.file.publish(place)
-                watched.allowed = [primary.state(place)]
+                copy.file.append(step.chunks, step.encoded)
+            case Step(op="publish", position=Bookmark() as position):
+                watched.allowed.append(primary.state(position))
+                copy.file.publish(position)
+                watched.allowed = [primary.state(position)]
                 published += 1
-            case Step(op="cut", place=Bookmark() as place):
-                copy.file.cut(place)
+            case Step(op="cut", position=Bookmark() as position):
+                copy.file.cut(position)
             case _:
                 assert copy.file.checkpoint()
         copy.check(whole=True)

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.replica_process import state_of
-from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_pieces
+from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_chunks
 
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.wal_index import (
@@ -36,7 +36,7 @@ def doomed(previous: Bookmark, pages: list[int]) -> Entry:
     """An entry of another reign that is never confirmed, full of noise."""
     noise = Random(len(pages))
     content = [(number, noise.randbytes(PAGE_SIZE)) for number in pages]
-    return cut_into_pieces(previous, content, epoch=9, database_pages=max(pages), per_piece=5)
+    return cut_into_chunks(previous, content, epoch=9, database_pages=max(pages), per_chunk=5)
 
 
 def frames_of(entry: Entry) -> int:
@@ -110,7 +110,7 @@ class Run:
     def publish(self, before_the_last: int) -> None:
         count = self.taken - before_the_last
         if count > self.shown:
-            self.copy.file.publish(self.primary.entries[count - 1].place)
+            self.copy.file.publish(self.primary.entries[count - 1].position)
             self.shown = count
 
     def doomed(self, pages: int) -> None:
@@ -120,7 +120,7 @@ class Run:
         self.copy.append(doomed(file.tail, [1, pages]) if pages > 1 else doomed(file.tail, [1]))
         self.copy.check()
         self.taken = self.shown + (self.taken - self.shown) // 2
-        kept = self.primary.entries[self.taken - 1].place if self.taken > self.shown else file.published
+        kept = self.primary.entries[self.taken - 1].position if self.taken > self.shown else file.published
         file.cut(kept)
 
     def checkpoint(self, _: int) -> None:
@@ -169,17 +169,17 @@ class Run:
 @given(
     statements=st.lists(STATEMENTS, min_size=3, max_size=16),
     schedule=st.lists(SCHEDULE, max_size=25),
-    per_piece=st.integers(1, 9),
+    per_chunk=st.integers(1, 9),
 )
 def test_readers_see_what_is_published_under_any_schedule(
     process: Process,
     statements: list[tuple[str, int, int]],
     schedule: list[tuple[str, int]],
-    per_piece: int,
+    per_chunk: int,
 ) -> None:
     with TemporaryDirectory() as directory:
         primary = Primary(Path(directory), cache_pages=5)
-        primary.per_piece = per_piece
+        primary.per_chunk = per_chunk
         primary.run("CREATE TABLE t (k, x)")
         for what, key, size in statements:
             commit(primary, what, key, size)
@@ -200,7 +200,7 @@ def test_readers_see_what_is_published_under_any_schedule(
 @pytest.fixture
 def primary(tmp_path: Path) -> Iterator[Primary]:
     made = Primary(tmp_path)
-    made.per_piece = 256
+    made.per_chunk = 256
     made.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
     yield made
     made.close()
@@ -232,9 +232,9 @@ def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
     assert boundary - 20 < frames < boundary
     while frames < boundary + 12:
         for pages in (1, 2, 30):
-            place = copy.file.tail
-            copy.append(doomed(place, list(range(1, pages + 1))))
-            copy.file.cut(place)
+            position = copy.file.tail
+            copy.append(doomed(position, list(range(1, pages + 1))))
+            copy.file.cut(position)
         copy.apply(primary.run("INSERT INTO t (x) VALUES (randomblob(20))"))
         copy.append(doomed(copy.file.tail, [1, 2, 3]))
         copy.check()
@@ -286,7 +286,7 @@ def test_the_wal_index_is_the_one_that_sqlite_would_recover(primary: Primary, co
     assert same_index(copy)
 
 
-def test_a_transaction_of_many_blocks_arrives_piece_by_piece_through_a_checkpoint(
+def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoint(
     primary: Primary, copy: Copy
 ) -> None:
     copy.apply(*primary.entries)
@@ -294,13 +294,13 @@ def test_a_transaction_of_many_blocks_arrives_piece_by_piece_through_a_checkpoin
     primary.run("INSERT INTO t (x) VALUES (randomblob(40000000))")
     large = primary.entries[-1]
     assert frames_of(large) > FIRST_FRAMES + BLOCK_FRAMES
-    for number, (piece, encoded) in enumerate(zip(large.pieces, large.encoded, strict=True)):
-        copy.file.append([piece], [encoded])
+    for number, (chunk, encoded) in enumerate(zip(large.chunks, large.encoded, strict=True)):
+        copy.file.append([chunk], [encoded])
         if number in (3, 30):
             assert copy.file.checkpoint()
             copy.check()
     copy.check()
-    copy.file.publish(large.place)
+    copy.file.publish(large.position)
     copy.check(whole=True)
     assert same_index(copy)
 
@@ -322,7 +322,7 @@ def test_readers_that_never_pause_see_one_transaction_after_another(tmp_path: Pa
         copy.append(entry)
         waiting.append(entry)
         if number % 5 in (0, 3):
-            copy.file.publish(waiting[len(waiting) // 2].place)
+            copy.file.publish(waiting[len(waiting) // 2].position)
             del waiting[: len(waiting) // 2 + 1]
         if number % 60 == 59:
             copy.file.checkpoint()

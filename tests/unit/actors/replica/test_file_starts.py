@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_the_copy_as_it_was(full: tuple[Copy, Full], primary:
         disk.room = room
         with pytest.raises(StorageFull):
             copy.append(primary.entries[2])
-        copy.file.cut(primary.entries[1].place)
+        copy.file.cut(primary.entries[1].position)
         copy.check(whole=True)
         disk.room = None
     copy.apply(*primary.entries[2:])
@@ -123,24 +123,24 @@ def test_a_disk_that_fills_in_a_checkpoint_ends_the_copy_and_not_its_readers(
     disk.room = None
     copy.check(whole=True)
     with pytest.raises(Corrupt, match="lost"):
-        copy.file.publish(primary.entries[2].place)
+        copy.file.publish(primary.entries[2].position)
     copy.check(whole=True)
     copy.close()
     copy.open()
-    assert copy.file.published == primary.entries[1].place
+    assert copy.file.published == primary.entries[1].position
     copy.apply(*primary.entries[2:])
     copy.check(whole=True)
 
 
-def test_without_room_to_set_aside_what_is_not_confirmed_a_checkpoint_says_so(
+def test_without_room_to_set_aside_what_is_not_committed_a_checkpoint_says_so(
     copy: Copy, primary: Primary
 ) -> None:
     copy.apply(*primary.entries[:3])
-    last = primary.entries[2].place
+    last = primary.entries[2].position
     for _ in range(150):
         small = doomed(last, 1)
         copy.append(small)
-        last = small.place
+        last = small.position
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100 * PAGE_SIZE, hard))
     try:
@@ -149,7 +149,7 @@ def test_without_room_to_set_aside_what_is_not_confirmed_a_checkpoint_says_so(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     copy.check(whole=True)
-    assert copy.file.take_back() == primary.entries[2].place
+    assert copy.file.take_back() == primary.entries[2].position
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
 
@@ -171,13 +171,13 @@ def test_a_copy_whose_write_lock_another_took_in_a_checkpoint_takes_nothing_more
     directory = Robbed.claim(tmp_path / "robbed", 0)
     file = ReplicaFile.open(directory, DATABASE)
     first = primary.entries[0]
-    file.append(first.pieces, first.encoded)
-    file.publish(first.place)
+    file.append(first.chunks, first.encoded)
+    file.publish(first.position)
     directory.thief = connect(str(file.database), apsw.SQLITE_OPEN_READWRITE)
     with pytest.raises(Corrupt):
         file.checkpoint()
     with pytest.raises(Corrupt, match="write lock"):
-        file.cut(first.place)
+        file.cut(first.position)
     directory.thief.close()
     file.close()
     directory.release()
@@ -190,10 +190,10 @@ def test_the_next_process_begins_at_the_last_checkpoint(copy: Copy, primary: Pri
     copy.apply(*primary.entries[:3])
     assert copy.file.checkpoint()
     copy.apply(primary.entries[3])
-    copy.append(primary.entries[4], doomed(primary.entries[4].place, 7))
+    copy.append(primary.entries[4], doomed(primary.entries[4].position, 7))
     copy.close()
     copy.open()
-    assert copy.file.published == primary.entries[2].place
+    assert copy.file.published == primary.entries[2].position
     copy.check(whole=True)
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
@@ -204,7 +204,7 @@ def half_copied(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     assert copy.file.checkpoint()
     copy.close()
-    copy.generation.set_goal(primary.entries[4].place)
+    copy.generation.set_goal(primary.entries[4].position)
     page_one = decode_pages(primary.entries[4].encoded[0])[1].contents[0]
     with copy.file.database.open("r+b") as file:
         file.write(page_one)
@@ -215,14 +215,14 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_shown(copy: Copy
     half_copied(copy, primary)
     assert not copy.file.ready
     Engine.reader(str(copy.file.database)).close()
-    assert copy.file.goal == primary.entries[4].place
+    assert copy.file.goal == primary.entries[4].position
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[3].place)
+    copy.file.publish(primary.entries[3].position)
     assert not copy.file.ready
-    assert copy.file.published == primary.entries[1].place
+    assert copy.file.published == primary.entries[1].position
     assert not copy.file.checkpoint()
     copy.append(primary.entries[4], primary.entries[5])
-    copy.file.publish(primary.entries[5].place)
+    copy.file.publish(primary.entries[5].position)
     assert copy.file.ready
     copy.check(whole=True)
     assert copy.file.checkpoint()
@@ -235,7 +235,7 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_shown(copy: Copy
 def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     copy.close()
-    copy.generation.set_goal(doomed(primary.entries[1].place, 3).place)
+    copy.generation.set_goal(doomed(primary.entries[1].position, 3).position)
     copy.open()
     with pytest.raises(Corrupt, match="not in the log"):
         copy.apply(*primary.entries)
@@ -249,10 +249,10 @@ def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, prima
 def test_what_a_checkpoint_hid_cannot_be_cut(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[2].place)
-    copy.file.cut(primary.entries[2].place)
+    copy.file.publish(primary.entries[2].position)
+    copy.file.cut(primary.entries[2].position)
     with pytest.raises(Corrupt, match="later entries are committed"):
-        copy.file.cut(primary.entries[1].place)
+        copy.file.cut(primary.entries[1].position)
     copy.close()
 
 
@@ -260,10 +260,10 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     """So it is without room: what was confirmed then counted as shown, and ended the process."""
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[3].place)
-    assert copy.file.take_back() == primary.entries[1].place
+    copy.file.publish(primary.entries[3].position)
+    assert copy.file.take_back() == primary.entries[1].position
     copy.append(*primary.entries[2:6])
-    copy.file.publish(primary.entries[5].place)
+    copy.file.publish(primary.entries[5].position)
     assert copy.file.ready
     copy.check(whole=True)
 

@@ -18,7 +18,7 @@ from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 from raylite.actors.platform import machine
 from raylite.actors.replica.copy import ReplicaCopy
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.replica.in_process import NearCopy
+from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.scheduler.request import Request
@@ -60,40 +60,42 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 
 @pytest.fixture
-def reader(tmp_path: Path, copy: Copy) -> Iterator[NearCopy]:
-    found = NearCopy.find(tmp_path / "replica")
+def reader(tmp_path: Path, copy: Copy) -> Iterator[InProcessReplica]:
+    found = InProcessReplica.find(tmp_path / "replica")
     assert found
     with closing(found):
         yield found
 
 
-def count(reader: NearCopy, seen: Bookmark | None = None) -> tuple[object, Bookmark] | None:
+def count(reader: InProcessReplica, seen: Bookmark | None = None) -> tuple[object, Bookmark] | None:
     found = reader.read(COUNT, seen, 10.0)
     return (found[0].results[0].rows[0][0], found[1]) if found else None
 
 
-def test_it_shows_what_is_published_and_no_more(copy: Copy, reader: NearCopy, primary: Primary) -> None:
-    assert count(reader) == (2, primary.entries[2].place)
+def test_it_shows_what_is_published_and_no_more(
+    copy: Copy, reader: InProcessReplica, primary: Primary
+) -> None:
+    assert count(reader) == (2, primary.entries[2].position)
     copy.append(primary.entries[3])
-    assert count(reader) == (2, primary.entries[2].place)
-    copy.file.publish(primary.entries[3].place)
-    assert count(reader) == (3, primary.entries[3].place)
+    assert count(reader) == (2, primary.entries[2].position)
+    copy.file.publish(primary.entries[3].position)
+    assert count(reader) == (3, primary.entries[3].position)
 
 
 def test_a_session_that_has_seen_more_asks_the_replica(
-    copy: Copy, reader: NearCopy, primary: Primary
+    copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
     for seen, there in ((0, 2), (2, 2), (3, None), (4, None)):
-        found = count(reader, primary.entries[seen].place)
+        found = count(reader, primary.entries[seen].position)
         assert (found[0] if found else None) == there
     copy.apply(primary.entries[3])
-    assert count(reader, primary.entries[3].place) == (3, primary.entries[3].place)
+    assert count(reader, primary.entries[3].position) == (3, primary.entries[3].position)
 
 
 def test_what_a_bookmark_of_another_reign_or_database_is_worth_only_the_replica_knows(
-    reader: NearCopy, primary: Primary
+    reader: InProcessReplica, primary: Primary
 ) -> None:
-    seen = primary.entries[1].place
+    seen = primary.entries[1].position
     assert count(reader, seen)
     assert not count(reader, msgspec.structs.replace(seen, epoch=0))
     assert not count(reader, msgspec.structs.replace(seen, epoch=2))
@@ -111,18 +113,18 @@ def test_what_a_bookmark_of_another_reign_or_database_is_worth_only_the_replica_
         "BEGIN",
     ],
 )
-def test_what_writes_or_fails_is_for_the_replica(reader: NearCopy, sql: str) -> None:
+def test_what_writes_or_fails_is_for_the_replica(reader: InProcessReplica, sql: str) -> None:
     assert reader.read(asked(sql), None, 10.0) is None
     assert count(reader)
 
 
-def test_what_takes_long_is_ended_and_left_to_the_replica(reader: NearCopy) -> None:
+def test_what_takes_long_is_ended_and_left_to_the_replica(reader: InProcessReplica) -> None:
     endless = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
     assert reader.read(asked(endless), None, 0.01) is None
     assert count(reader)
 
 
-def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: NearCopy) -> None:
+def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: InProcessReplica) -> None:
     marks = copy.file.database.with_name(MARKS)
     with marks.open("r+b", buffering=0) as file:
         for torn in range(0, 4 * PACKED_BYTES, 7):
@@ -137,12 +139,12 @@ def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: NearCopy) -> No
 
 
 def test_a_replica_that_does_not_say_that_it_lives_is_not_read(
-    tmp_path: Path, copy: Copy, reader: NearCopy, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert reader.lives
     monkeypatch.setattr(limits, "NEAR_SECONDS", 0.0)
     assert not reader.lives
-    assert NearCopy.find(tmp_path / "replica") is None
+    assert InProcessReplica.find(tmp_path / "replica") is None
 
 
 def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_back(
@@ -150,29 +152,29 @@ def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_bac
 ) -> None:
     """It was not synced; and the clock may show any time, that of the replica's last sign of life, too."""
     monkeypatch.setattr(machine.here, "boot", lambda: "another")
-    assert NearCopy.find(tmp_path / "replica") is None
+    assert InProcessReplica.find(tmp_path / "replica") is None
 
 
-def test_a_copy_that_began_empty_is_read_once_it_has_what_was_confirmed_then(
+def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     tmp_path: Path, primary: Primary
 ) -> None:
     """A new session was told that there is no such table."""
     directory = Directory.claim(tmp_path / "new", 0)
     with closing(ReplicaFile(Generation.begin(directory, DATABASE), catches_up=True)) as file:
         file.lives()
-        found = NearCopy.find(tmp_path / "new")
+        found = InProcessReplica.find(tmp_path / "new")
         assert found
         with closing(found):
-            file.must_show(primary.entries[2].place)
+            file.must_show(primary.entries[2].position)
             for number, entry in enumerate(primary.entries[:5]):
                 assert (file.serves, count(found) is not None) == (number > 2, number > 2)
-                file.append(entry.pieces, entry.encoded)
-                file.publish(entry.place)
+                file.append(entry.chunks, entry.encoded)
+                file.publish(entry.position)
     directory.release()
 
 
 def test_a_process_keeps_few_connections_of_threads_that_have_ended(
-    copy: Copy, reader: NearCopy, monkeypatch: pytest.MonkeyPatch
+    copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
     def opened() -> int:
@@ -197,13 +199,13 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
 
 
 def test_a_fork_reads_nothing_and_leaves_its_parents_connections_alone(
-    tmp_path: Path, reader: NearCopy
+    tmp_path: Path, reader: InProcessReplica
 ) -> None:
     assert count(reader)
     child = os.fork()
     if not child:
         try:
-            os._exit(reader.lives or NearCopy.find(tmp_path / "replica") is not None)
+            os._exit(reader.lives or InProcessReplica.find(tmp_path / "replica") is not None)
         finally:
             os._exit(2)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
@@ -211,7 +213,7 @@ def test_a_fork_reads_nothing_and_leaves_its_parents_connections_alone(
 
 
 def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
-    tmp_path: Path, copy: Copy, reader: NearCopy, primary: Primary
+    tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
     assert count(reader)
     marks = (copy.file.database.with_name(MARKS)).open("rb")
@@ -234,7 +236,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
 
 
 def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
-    copy: Copy, reader: NearCopy, monkeypatch: pytest.MonkeyPatch
+    copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     execute, refused = Engine.execute, list[bool]()
 
@@ -275,11 +277,11 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
         return found
 
     execution, mark = asyncio.run(read())
-    assert (execution.results[0].rows, mark) == ([(3,)], primary.entries[3].place)
+    assert (execution.results[0].rows, mark) == ([(3,)], primary.entries[3].position)
 
 
 def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
-    tmp_path: Path, copy: Copy, reader: NearCopy, primary: Primary, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without its WAL the database is as it was at the last checkpoint, and was told to be the newest state."""
     assert copy.file.checkpoint()
@@ -294,7 +296,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
         for name in ("database-wal", "database-shm", "database"):
             if (folder / name).exists():
                 (folder / name).unlink()
-                found.append(count(reader, primary.entries[-1].place))
+                found.append(count(reader, primary.entries[-1].position))
         remove(folder)
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
@@ -333,17 +335,19 @@ def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
     process.receive()
 
 
-def test_an_entry_that_is_taken_back_was_never_there(copy: Copy, reader: NearCopy, primary: Primary) -> None:
-    wrong = doomed(primary.entries[2].place, 6)
+def test_an_entry_that_is_taken_back_was_never_there(
+    copy: Copy, reader: InProcessReplica, primary: Primary
+) -> None:
+    wrong = doomed(primary.entries[2].position, 6)
     copy.append(wrong)
-    assert count(reader) == (2, primary.entries[2].place)
-    copy.file.cut(primary.entries[2].place)
+    assert count(reader) == (2, primary.entries[2].position)
+    copy.file.cut(primary.entries[2].position)
     copy.apply(primary.entries[3])
-    assert count(reader) == (3, primary.entries[3].place)
+    assert count(reader) == (3, primary.entries[3].position)
 
 
 def test_a_read_that_a_signal_interrupts_keeps_no_later_one_in_its_state(
-    copy: Copy, reader: NearCopy, primary: Primary, monkeypatch: pytest.MonkeyPatch
+    copy: Copy, reader: InProcessReplica, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = asked("SELECT k FROM t")
 
@@ -356,11 +360,11 @@ def test_a_read_that_a_signal_interrupts_keeps_no_later_one_in_its_state(
         with pytest.raises(KeyboardInterrupt):
             reader.read(rows, None, 10.0)
     copy.apply(primary.entries[3])
-    assert count(reader, primary.entries[3].place) == (3, primary.entries[3].place)
+    assert count(reader, primary.entries[3].position) == (3, primary.entries[3].position)
 
 
 def test_barriers_separate_the_loads_of_the_marks_and_the_query(
-    reader: NearCopy, monkeypatch: pytest.MonkeyPatch
+    reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """ARM can reorder loads, so that a read would miss the entry that its mark shows."""
     steps, mapped, execute = list[str](), reader._map, Engine.execute

@@ -34,12 +34,12 @@ def find(shm: bytes, page: int, last: int) -> int:
         start = 0 if number else HEADER_BYTES
         slot, found = page * 383 % SLOTS, 0
         for _ in range(SLOTS):
-            (place,) = struct.unpack_from("=H", block, BLOCK_BYTES - 2 * SLOTS + 2 * slot)
-            if not place:
+            (position,) = struct.unpack_from("=H", block, BLOCK_BYTES - 2 * SLOTS + 2 * slot)
+            if not position:
                 break
-            (named,) = struct.unpack_from("=I", block, start + 4 * (place - 1))
-            if before + place <= last and named == page:
-                found = before + place
+            (named,) = struct.unpack_from("=I", block, start + 4 * (position - 1))
+            if before + position <= last and named == page:
+                found = before + position
             slot = (slot + 1) % SLOTS
         else:
             raise AssertionError("probing never ends")

@@ -301,7 +301,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
         patch.setattr(StatementRun, "result", fails)
         create = query(Mode.RUN, Statement("CREATE TABLE t (a)"))
         with pytest.raises(MemoryError):
-            _ = engine.execute_together([create], 5.0) if together else engine.execute(create, 5.0)
+            _ = engine.execute_group([create], 5.0) if together else engine.execute(create, 5.0)
     assert handed_on == []
     assert isinstance(run(engine, "SELECT 1").error, Unreachable)
     engine.close()
@@ -498,7 +498,7 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     batch(database.writer, "INSERT INTO u VALUES (2)", "SELECT a FROM u", "DELETE FROM u WHERE a = 2")
     assert batch(database.writer, "INSERT INTO u VALUES (2)", "INSERT INTO u VALUES (1)").error
     script(database.writer, "INSERT INTO u VALUES (3); INSERT INTO u VALUES (4); SELECT 1")
-    database.writer.execute_together([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
+    database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
     database.run("VACUUM")
     database.run("CREATE VIRTUAL TABLE f USING fts5 (a)")
     (tmp_path / "other").write_bytes(EMPTY)
@@ -516,7 +516,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
         for sql in ("INSERT INTO u VALUES (999)", "INSERT INTO nowhere VALUES (5)")
     ]
     with pytest.raises(Apart):
-        database.writer.execute_together(sent, 1.0)
+        database.writer.execute_group(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
     assert database.writer.counters[0] == 50
 
@@ -541,7 +541,7 @@ def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
 ) -> None:
     (tmp_path / "other").write_bytes(EMPTY)
     with pytest.raises(Apart):
-        database.writer.execute_together([query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0)
+        database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0)
     database.writer.replace(opened(tmp_path / "other"))
     assert len(database.commits) == 1
     assert not database.writer.lost_commit
@@ -556,7 +556,7 @@ def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_repla
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")
     with pytest.raises(Apart):
-        writer.execute_together([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
+        writer.execute_group([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
     with pytest.raises(Unreachable):
         writer.replace(opened(tmp_path / "db"))
     assert writer.lost_commit

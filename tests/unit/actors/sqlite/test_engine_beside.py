@@ -48,7 +48,7 @@ def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> I
 
 def test_reader_reports_the_writers_counters(writer: Engine, reader: Engine) -> None:
     run(writer, "INSERT INTO t VALUES (5)")
-    writer.execute_together([query("INSERT INTO t VALUES (6), (7)")], 10.0)
+    writer.execute_group([query("INSERT INTO t VALUES (6), (7)")], 10.0)
     assert writer.counters == (7, 2, 3)
     for recalls, expected in [(None, (7, 2, 3)), ((5, 1), (5, 1, 3)), (None, (7, 2, 3))]:
         reader.set_counters(writer.counters)

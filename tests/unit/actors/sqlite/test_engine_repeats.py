@@ -161,7 +161,7 @@ def test_it_runs_together_with_others_too() -> None:
     with made(Tracer) as knows, made(Forgetful) as forgets:
         for _ in range(3):
             together = [insert, query(("SELECT * FROM t", ())), insert]
-            here, there = (each.writer.execute_together(together, SECONDS) for each in (knows, forgets))
+            here, there = (each.writer.execute_group(together, SECONDS) for each in (knows, forgets))
             assert [told(one) for one in here] == [told(one) for one in there]
 
 
@@ -188,7 +188,7 @@ def test_its_bounds_hold(tmp_path: Path) -> None:
     assert isinstance(execution.error, LimitExceeded)
     assert database.ask(query((counted, (7,)))).results[0].rows == [(7,)]
     with suppress(Apart):
-        database.writer.execute_together([query((counted, (10**9,)))], 0.05)
+        database.writer.execute_group([query((counted, (10**9,)))], 0.05)
         pytest.fail("it takes too long for the others")
     database.close()
 

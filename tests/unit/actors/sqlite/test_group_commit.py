@@ -77,7 +77,7 @@ QUERIES = [
 @pytest.mark.parametrize("dialect", Dialect)
 def test_each_query_has_what_it_has_by_itself(dialect: Dialect, database: Database, tmp_path: Path) -> None:
     queries = [msgspec.structs.replace(one, dialect=dialect) for one in QUERIES]
-    together = database.engine.execute_together(queries, SECONDS)
+    together = database.engine.execute_group(queries, SECONDS)
     assert database.commits == [together]
     (tmp_path / "other").mkdir()
     other = Database(tmp_path / "other")
@@ -87,7 +87,7 @@ def test_each_query_has_what_it_has_by_itself(dialect: Dialect, database: Databa
 
 
 def test_reads_alone_make_no_commit(database: Database) -> None:
-    found = database.engine.execute_together([ask(("SELECT a FROM t", ()))] * 2, SECONDS)
+    found = database.engine.execute_group([ask(("SELECT a FROM t", ()))] * 2, SECONDS)
     assert [one.results[0].rows for one in found] == [[(1,)], [(1,)]]
     assert not any(one.wrote for one in found)
     assert database.commits == []
@@ -116,10 +116,10 @@ def test_after_an_error_nothing_has_happened_and_its_cause_is_named(
     wrong = ask((sql, ()))
     later = ask(("INSERT INTO t (id, a) VALUES (70, 70)", ()))  # puts the missing parent right
     with pytest.raises(Apart) as apart:
-        database.engine.execute_together([ask((INSERT, (2,))), wrong, later], seconds)
+        database.engine.execute_group([ask((INSERT, (2,))), wrong, later], seconds)
     assert apart.value.query is wrong
     assert database.commits == []
     assert database.rows() == [(1,)]
     assert isinstance(database.engine.execute(wrong, seconds).error, Error)
-    assert database.engine.execute_together([ask((INSERT, (2,))), later], SECONDS)
+    assert database.engine.execute_group([ask((INSERT, (2,))), later], SECONDS)
     assert (70,) in database.rows()

@@ -46,8 +46,8 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
     made.close()
 
 
-def replay(generation: Generation, entries: list[Entry], place: Bookmark) -> None:
-    with Replay(generation, place) as running:
+def replay(generation: Generation, entries: list[Entry], position: Bookmark) -> None:
+    with Replay(generation, position) as running:
         for entry in entries:
             for one in entry.encoded:
                 running.write(one)
@@ -130,9 +130,9 @@ def test_a_folder_is_never_used_twice(directory: Directory) -> None:
 
 
 def test_a_replay_goes_on_where_the_file_is(directory: Directory, primary: Primary) -> None:
-    replay(Generation.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].place)
+    replay(Generation.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].position)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.certain == primary.entries[2].place
+    assert generation.certain == primary.entries[2].position
     replay(generation, primary.entries[3:], primary.tail)
     assert generation.database.read_bytes() == primary.path.read_bytes()
 
@@ -140,7 +140,7 @@ def test_a_replay_goes_on_where_the_file_is(directory: Directory, primary: Prima
 def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     directory: Directory, primary: Primary
 ) -> None:
-    goal = primary.entries[-1].place
+    goal = primary.entries[-1].position
     running = Replay(Generation.begin(directory, DATABASE), goal)
     running.__enter__()
     running.write(primary.entries[0].encoded[0])
@@ -159,16 +159,16 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     entries = primary.entries
     for start, end, goal in combinations(range(len(entries)), 3):
         generation = Generation.anew(directory, DATABASE, "")
-        replay(generation, entries[: start + 1], entries[start].place)
-        running = Replay(generation, entries[goal].place)
+        replay(generation, entries[: start + 1], entries[start].position)
+        running = Replay(generation, entries[goal].position)
         running.__enter__()
         for one in [one for entry in entries[start + 1 : goal + 1] for one in entry.encoded]:
             running.write(one)
         running.__exit__(KeyboardInterrupt)
-        replay(Generation.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].place)
+        replay(Generation.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position)
         Engine.reader(str(directory.folders()[-1] / "database")).close()
         generation = Generation.begin(directory, DATABASE)
-        assert (generation.certain, generation.goal) == (entries[end].place, entries[goal].place)
+        assert (generation.certain, generation.goal) == (entries[end].position, entries[goal].position)
         replay(generation, entries[end + 1 :], primary.tail)
         assert (generation.certain, generation.goal) == (primary.tail, None)
         assert generation.database.read_bytes() == primary.path.read_bytes()
@@ -214,7 +214,7 @@ def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
     with pytest.raises(Corrupt), Replay(generation, primary.tail) as running:
         running.write(primary.entries[2].encoded[0])
     with pytest.raises(Corrupt):
-        replay(generation, primary.entries, primary.entries[1].place)
+        replay(generation, primary.entries, primary.entries[1].position)
 
 
 def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
@@ -238,11 +238,11 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
 
 def test_a_goal_is_never_lowered(directory: Directory, primary: Primary) -> None:
     generation = Generation.begin(directory, DATABASE)
-    generation.set_goal(primary.entries[3].place)
+    generation.set_goal(primary.entries[3].position)
     with pytest.raises(Corrupt):
-        generation.set_goal(primary.entries[1].place)
-    generation.set_goal(primary.entries[4].place)
-    generation.set_certain(primary.entries[4].place)
+        generation.set_goal(primary.entries[1].position)
+    generation.set_goal(primary.entries[4].position)
+    generation.set_certain(primary.entries[4].position)
     assert generation.goal is None
 
 
@@ -302,7 +302,7 @@ def test_the_file_of_another_database_is_thrown_away(directory: Directory, prima
 def test_a_forgotten_copy_begins_empty(directory: Directory, primary: Primary) -> None:
     forgotten = replayed(directory, primary)
     forgotten.forget()
-    forgotten.set_certain(primary.entries[0].place)
+    forgotten.set_certain(primary.entries[0].position)
     generation = Generation.begin(directory, DATABASE)
     assert generation.certain == origin(DATABASE)
     assert generation.database.read_bytes() == EMPTY

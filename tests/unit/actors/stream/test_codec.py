@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.core.messages import Append, Inspect, Pieces, Read
+from raylite.actors.core.messages import Append, Chunks, Inspect, Read
 from raylite.actors.stream.codec import (
     HEADER,
     PING,
@@ -79,7 +79,7 @@ PAYLOADS: st.SearchStrategy[Payload] = st.one_of(
     st.builds(Inspect, st.text()),
     st.builds(Read, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
     st.builds(
-        Pieces, st.text(), st.just(PLACE), st.lists(st.binary(max_size=99)), st.just(PLACE), st.just(PLACE)
+        Chunks, st.text(), st.just(PLACE), st.lists(st.binary(max_size=99)), st.just(PLACE), st.just(PLACE)
     ),
 )
 FRAMES = st.lists(

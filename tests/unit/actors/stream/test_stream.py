@@ -141,7 +141,7 @@ def test_a_large_message_arrives_whole_between_small_ones(run: Run) -> None:
 
         def handler(_connection: Connection, message: Payload) -> Payload:
             assert isinstance(message, Append)
-            sizes.append(sum(map(len, message.pieces)))
+            sizes.append(sum(map(len, message.chunks)))
             return message
 
         async with pair(handler) as (connection, _):

@@ -125,9 +125,9 @@ def test_refusal_says_that_nothing_was_received() -> None:
         world = World()
         with pytest.raises(Unreachable, match=trunks.NO_SUCH_ACTOR):
             await world.dialler.open("primary:absent", world.caller, Connection)
-        unconfirmed = await world.dialler.open(HOST, world.caller, Connection)
+        uncommitted = await world.dialler.open(HOST, world.caller, Connection)
         with pytest.raises(Unreachable):
-            await unconfirmed.call(append(1))
+            await uncommitted.call(append(1))
         assert world.dialler.channels == world.listener.channels == 0
 
     virtual_loop.run(main())

@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -37,11 +37,11 @@ class Copy:
     def __init__(self, path: Path) -> None:
         self.directory = Directory.claim(path, 0)
         self.generation = Generation.begin(self.directory, DATABASE)
-        self.made: list[Made] = []
+        self.made: list[NewChunk] = []
         self.writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(self.generation, self.writer, self._take)
 
-    def _take(self, made: Sequence[Made]) -> None:
+    def _take(self, made: Sequence[NewChunk]) -> None:
         self.made += made
 
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> Bookmark:
@@ -78,10 +78,10 @@ def copy(tmp_path: Path) -> Iterator[Copy]:
     made.close()
 
 
-def test_no_page_reaches_the_file_while_an_entry_is_not_confirmed(copy: Copy) -> None:
-    confirmed = copy.write()
+def test_no_page_reaches_the_file_while_an_entry_is_not_committed(copy: Copy) -> None:
+    committed = copy.write()
     copy.write()
-    size = copy.file.checkpoint(confirmed)
+    size = copy.file.checkpoint(committed)
     assert size > 0
     assert copy.image == EMPTY
     assert copy.record() == (origin(DATABASE), None)
@@ -93,7 +93,7 @@ def test_another_entry_of_the_same_sequence_is_no_confirmation(copy: Copy) -> No
     assert copy.image == EMPTY
 
 
-def test_once_all_is_confirmed_the_file_alone_holds_it_and_the_record_says_so(
+def test_once_all_is_committed_the_file_alone_holds_it_and_the_record_says_so(
     copy: Copy, tmp_path: Path
 ) -> None:
     last = [copy.write() for _ in range(5)][-1]
@@ -161,7 +161,7 @@ def test_a_refusal_keeps_writes_from_running_and_lets_reads_run(copy: Copy) -> N
     assert copy.file.run(_insert(), 5.0).execution.error is None
 
 
-def test_what_a_successor_finds_after_a_checkpoint_is_the_confirmed_file(copy: Copy) -> None:
+def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: Copy) -> None:
     last = copy.write()
     copy.file.checkpoint(last)
     copy.write()
@@ -183,7 +183,7 @@ def test_a_goal_that_is_beyond_the_log_is_corruption(copy: Copy) -> None:
     assert copy.image == EMPTY
 
 
-def test_after_a_snapshot_nobody_else_copies_what_is_not_confirmed_into_the_file(
+def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(
     copy: Copy, tmp_path: Path
 ) -> None:
     """Closing any descriptor of the file dropped SQLite's lock: who opened and closed it next was the last one."""
@@ -207,8 +207,10 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     def read() -> None:
         while not ended.is_set():
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
-            row, place = int(str(rows[0][0] or 0)), copy.file.seen(boottime() + 5.0)
-            found.append(row if row <= place.sequence and place in whole | {copy.writer.whole} else -row)
+            row, position = int(str(rows[0][0] or 0)), copy.file.seen(boottime() + 5.0)
+            found.append(
+                row if row <= position.sequence and position in whole | {copy.writer.whole} else -row
+            )
 
     whole = {copy.writer.whole}
     thread = threading.Thread(target=read)

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import KEY_BYTES, Keys
 from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.connection import connect
@@ -81,14 +81,14 @@ class Left(msgspec.Struct, frozen=True):
     """What a killed process leaves, and the newest confirmed entry then. before: the write that it cut."""
 
     path: Path
-    confirmed: Bookmark
+    committed: Bookmark
     before: str
 
 
 class Entry(msgspec.Struct, frozen=True):
     """place, pieces, and the file with it and all before it applied."""
 
-    place: Bookmark
+    position: Bookmark
     encoded: tuple[bytes, ...]
     image: bytes
 
@@ -100,7 +100,7 @@ class Life:
         self._path = path
         self.left: list[Left] = []
         self.entries: list[Entry] = [Entry(origin(DATABASE), (), EMPTY)]
-        self.confirmed = origin(DATABASE)
+        self.committed = origin(DATABASE)
         self._directory = _Directory.claim(path / "primary", 0)
         generation = Generation.begin(self._directory, DATABASE)
         self._directory.cut = self.cut
@@ -118,7 +118,7 @@ class Life:
         assert self.file.run(query, 5.0).execution.error is None
 
     def confirm(self) -> None:
-        self.confirmed = self.tail
+        self.committed = self.tail
 
     def cut(self, path: Path, data: bytes, offset: int) -> None:
         """Twice: before the write, and with half of its bytes written."""
@@ -140,16 +140,16 @@ class Life:
     def _copied(self, what: str) -> Path:
         path = self._path / f"left-{len(self.left)}"
         shutil.copytree(self._path / "primary", path, ignore=shutil.ignore_patterns("*-shm"))
-        self.left.append(Left(path, self.confirmed, what))
+        self.left.append(Left(path, self.committed, what))
         return path
 
-    def _take(self, made: Sequence[Made]) -> None:
+    def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:
             source = one.source
             self._open.append(source if isinstance(source, bytes) else source.load())
             if one.last:
                 image = applied(self.entries[-1].image, self._open)
-                self.entries.append(Entry(one.place, tuple(self._open), image))
+                self.entries.append(Entry(one.position, tuple(self._open), image))
                 self._open = []
 
 
@@ -190,22 +190,22 @@ def checkpoints(life: Life) -> None:
     for _ in range(3):
         life.write()
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
     life.write()
     reader = connect(str(life.file.database), apsw.SQLITE_OPEN_READONLY)
     reader.execute("BEGIN; SELECT count(*) FROM t")
     life.write("UPDATE t SET a = randomblob(6000)")
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) > 0
+    assert life.file.checkpoint(life.committed) > 0
     reader.close()
     life.write()
-    assert life.file.checkpoint(life.confirmed) > 0, "what is not confirmed is not copied"
+    assert life.file.checkpoint(life.committed) > 0, "what is not confirmed is not copied"
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
     life.write("DELETE FROM t WHERE rowid > 2")
     life.write("VACUUM")
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
     life.write()
 
 
@@ -215,40 +215,40 @@ def restore(life: Life, path: Path) -> None:
     for _ in range(5):
         life.write()
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
     life.write("UPDATE t SET a = randomblob(20000)")
     life.confirm()
     path.write_bytes(life.entries[3].image)
     before, ran = life.file.replace(opened(path))
     assert ran.committed
-    assert before == life.confirmed
-    assert life.file.checkpoint(life.confirmed) > 0
+    assert before == life.committed
+    assert life.file.checkpoint(life.committed) > 0
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
     path.write_bytes(life.entries[-2].image)
     life.file.replace(opened(path))
     life.confirm()
-    assert life.file.checkpoint(life.confirmed) == 0
+    assert life.file.checkpoint(life.committed) == 0
 
 
 def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
     """The next primary's file, at what was confirmed."""
     directory = Directory.claim(left.path, 0)
     generation = Generation.begin(directory, DATABASE)
-    assert max(generation.certain, generation.goal or generation.certain) <= left.confirmed, left.before
+    assert max(generation.certain, generation.goal or generation.certain) <= left.committed, left.before
     if generation.doubt:
         assert left.before.startswith("half of database at"), left.before
         assert "not a positive multiple of the page size" in generation.doubt, (
             "a file that ends inside a page is made anew from the log"
         )
     elif generation.goal is None:
-        certain = next(one for one in entries if one.place == generation.certain)
+        certain = next(one for one in entries if one.position == generation.certain)
         assert generation.database.read_bytes() == certain.image, (
             f"{left.before}: nobody says it is half done"
         )
-    with Replay(generation, left.confirmed) as replay:
+    with Replay(generation, left.committed) as replay:
         for entry in entries:
-            if generation.certain.sequence < entry.place.sequence <= left.confirmed.sequence:
+            if generation.certain.sequence < entry.position.sequence <= left.committed.sequence:
                 for one in entry.encoded:
                     replay.write(one)
     directory.release()
@@ -257,12 +257,12 @@ def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
 
 def check(left: Left, entries: Sequence[Entry]) -> None:
     generation = recovered(left, entries)
-    expected = next(one for one in entries if one.place == left.confirmed)
+    expected = next(one for one in entries if one.position == left.committed)
     assert generation.database.read_bytes() == expected.image, left.before
     for entry in entries[1:]:
-        sequence = entry.place.sequence
+        sequence = entry.position.sequence
         known = generation.keys.outcome(sequence.to_bytes(KEY_BYTES)) is not None
-        written = any(key_of(one) for one in entry.encoded) and sequence <= left.confirmed.sequence
+        written = any(key_of(one) for one in entry.encoded) and sequence <= left.committed.sequence
         assert known <= written, "what is not in the log is not remembered"
         assert known or not written or generation.keys.may_have_forgotten(sequence - 1), left.before
 
@@ -272,7 +272,7 @@ def key_of(encoded: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("what", ["checkpoints", "restore"])
-def test_a_kill_at_any_write_leaves_what_the_confirmed_log_makes_whole(tmp_path: Path, what: str) -> None:
+def test_a_kill_at_any_write_leaves_what_the_committed_log_makes_whole(tmp_path: Path, what: str) -> None:
     with numbered(tmp_path) as life:
         if what == "checkpoints":
             checkpoints(life)

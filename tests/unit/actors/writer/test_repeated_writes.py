@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from raylite.actors.core.chunk import Kind, decode_header, notes_of
-from raylite.actors.core.entry_writer import EntryWriter, Made, Span
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
 from raylite.actors.core.idempotency import KEY_BYTES, Keys
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
@@ -48,10 +48,10 @@ class Primary:
         self.writer = EntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
         self.file = PrimaryFile(generation, self.writer, self._take)
 
-    def _take(self, made: Sequence[Made]) -> None:
+    def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:
             self.encoded.append(one.source.load() if isinstance(one.source, Span) else one.source)
-            self.tail = one.place
+            self.tail = one.position
 
     def kill(self) -> None:
         self.file.close()
@@ -217,7 +217,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     queries = [
         primary.query(f"INSERT INTO t VALUES ({n}) RETURNING a", key=bytes([n]) * KEY_BYTES) for n in range(9)
     ]
-    ran = primary.file.run_together([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
+    ran = primary.file.commit_group([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
     assert len(primary.encoded) == before + 1
     assert {one.mark for one in ran} == {primary.tail}
     assert [one.committed for one in ran] == [True] * 9 + [False]
@@ -233,7 +233,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     )  # now nothing but its key keeps one from being run again
     entries = len(primary.encoded)
     for query, first in zip(queries, ran, strict=False):
-        _, again = primary.file.run_together([primary.query("SELECT 1", key=OTHER), query], 5.0)
+        _, again = primary.file.commit_group([primary.query("SELECT 1", key=OTHER), query], 5.0)
         assert (again.execution, again.committed) == (first.execution, True)
     assert (primary.count(), len(primary.encoded)) == (0, entries)
 
@@ -247,20 +247,20 @@ def test_a_write_that_may_have_been_forgotten_holds_up_none_that_come_with_it(pr
     late = primary.query("INSERT INTO t VALUES (7)", key=OTHER)
     now = primary.query("INSERT INTO t VALUES (8)", key=b"n" * KEY_BYTES, since=primary.tail)
     entries = len(primary.encoded)
-    told, ran = primary.file.run_together([late, now], 5.0)
+    told, ran = primary.file.commit_group([late, now], 5.0)
     assert isinstance(told.execution.error, KeyForgotten)
     assert (ran.execution.error, ran.committed) == (None, True)
     assert (primary.count(), len(primary.encoded)) == (1, entries + 1)
-    (told,) = primary.file.run_together([late], 5.0)
+    (told,) = primary.file.commit_group([late], 5.0)
     assert isinstance(told.execution.error, KeyForgotten)
 
 
 def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None:
     numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)"
     primary.run(f"{numbers} INSERT INTO t SELECT randomblob(9000) FROM n")
-    pieces = [decode_header(one)[0] for one in primary.encoded[1:]]
-    assert len(pieces) > 2
-    assert [bool(notes_of(one)) for one in pieces] == [False] * (len(pieces) - 1) + [True]
+    chunks = [decode_header(one)[0] for one in primary.encoded[1:]]
+    assert len(chunks) > 2
+    assert [bool(notes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:

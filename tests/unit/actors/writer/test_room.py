@@ -8,7 +8,7 @@ import pytest
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
-from raylite.actors.core.entry_writer import EntryWriter, Made
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.follower import FollowerLog, Reply
 from raylite.actors.core.gate import Queries, Waiting
 from raylite.actors.core.history import History
@@ -49,7 +49,7 @@ class Reign:
     def take(self, effects: Sequence[lead.Effect]) -> None:
         self.sent |= {one.peer: one for one in effects if isinstance(one, Ship)}
 
-    def propose(self, made: Made) -> None:
+    def propose(self, made: NewChunk) -> None:
         self.take(self.leader.propose([made], self.now))
 
     def write(self) -> None:
@@ -57,15 +57,15 @@ class Reign:
 
     def answer(self, peer: str, *, room: bool = True) -> None:
         ship = self.sent[peer]
-        reply = m.Appended("db", ship.number, 3, ship.place, True, room)
+        reply = m.Appended("db", ship.number, 3, ship.position, True, room)
         self.take(self.leader.received(peer, reply, self.now))
 
     def fill(self, peer: str) -> None:
         """It refuses what it was sent last, and says where its log ends when it is probed."""
-        self.take(self.leader.received(peer, m.NoRoom("db", self.sent[peer].number, 3), self.now))
+        self.take(self.leader.received(peer, m.DiskFull("db", self.sent[peer].number, 3), self.now))
 
     def mismatch(self, peer: str, tail: Bookmark) -> None:
-        reply = m.Mismatch("db", self.sent[peer].number, 3, tail, self.leader.confirmed)
+        reply = m.Mismatch("db", self.sent[peer].number, 3, tail, self.leader.committed)
         self.take(self.leader.received(peer, reply, self.now))
 
     def pass_time(self, seconds: float = HEARTBEAT_SECONDS + 0.01) -> None:
@@ -107,7 +107,7 @@ def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
 
 def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_that_it_missed() -> None:
     reign = Reign()
-    held = reign.leader.window.place(reign.leader.window.end)
+    held = reign.leader.window.position(reign.leader.window.end)
     reign.write()
     reign.fill(PEERS[0])
     reign.mismatch(PEERS[0], held)
@@ -115,7 +115,7 @@ def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_th
     for _ in range(3):
         reign.pass_time()
         beat = reign.sent[PEERS[0]]
-        assert (beat.first, beat.place) == (beat.end, held)
+        assert (beat.first, beat.position) == (beat.end, held)
         reign.answer(PEERS[0], room=False)
     assert reign.leader.may_answer(reign.now), "its heartbeats renew the lease as ever"
     reign.pass_time()
@@ -130,31 +130,31 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It is confirmed with its last piece alone; its thread waited for that with every piece behind the bound."""
-    monkeypatch.setattr(limits, "UNCONFIRMED_ENTRIES", 2)
+    monkeypatch.setattr(limits, "UNCOMMITTED_ENTRIES", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
     reign, hand_over = Reign(), HandOver(lambda made: None)
-    *pieces, last = reign.writer.write(
+    *chunks, last = reign.writer.write(
         4096, 2048, [(page, page) for page in range(1, 2049)], lambda _: bytes(4096)
     )
-    for made in pieces:
+    for made in chunks:
         reign.propose(made)
         for peer in PEERS[:3]:
             reign.answer(peer)
         hand_over.regulate(reign.leader)
         hand_over.put([made])
-    assert reign.leader.confirmation.unconfirmed == len(pieces) > 2
+    assert reign.leader.commit_index.uncommitted == len(chunks) > 2
     reign.propose(last)
     for peer in PEERS[:3]:
         reign.answer(peer)
-    assert reign.leader.confirmation.unconfirmed == 0
-    assert reign.leader.confirmed == last.place
+    assert reign.leader.commit_index.uncommitted == 0
+    assert reign.leader.committed == last.position
 
 
 @pytest.mark.timeout(20)
 def test_the_thread_goes_on_once_followers_have_caught_up_within_an_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "UNCONFIRMED_ENTRIES", 2)
+    monkeypatch.setattr(limits, "UNCOMMITTED_ENTRIES", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
     reign = Reign()
     hand_over = HandOver(lambda made: hand_over.regulate(reign.leader))
@@ -170,17 +170,17 @@ def test_the_thread_goes_on_once_followers_have_caught_up_within_an_entry(
 
 def test_a_refusal_is_no_acknowledgement() -> None:
     reign = Reign()
-    before = reign.leader.confirmed
+    before = reign.leader.committed
     reign.write()
     for peer in PEERS[:3]:
         reign.fill(peer)
     reign.answer(PEERS[3])
     reign.answer(PEERS[4])
-    assert reign.leader.confirmed == before
+    assert reign.leader.committed == before
     assert not reign.leader.voters.can_store(reign.now)
 
 
-def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_what_cannot_be_confirmed() -> (
+def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_what_cannot_be_committed() -> (
     None
 ):
     reign = Reign()
@@ -205,11 +205,11 @@ def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -
     """An entry of several pieces, of which a quorum stores one every four seconds, and then none."""
     reign = Reign()
     queries = Queries("shop", reign.leader, History(ORIGIN))
-    pages = [(page, page) for page in range(1, 5 * (limits.PIECE_BYTES // 4096))]
-    pieces = list(reign.writer.write(4096, len(pages), pages, lambda _: bytes(4096)))
-    waiting = Waiting("token", pieces[-1].place, True, reign.now + 60, reign.now)
+    pages = [(page, page) for page in range(1, 5 * (limits.CHUNK_BYTES // 4096))]
+    chunks = list(reign.writer.write(4096, len(pages), pages, lambda _: bytes(4096)))
+    waiting = Waiting("token", chunks[-1].position, True, reign.now + 60, reign.now)
     assert not queries.finished(waiting, reign.now)
-    for made in pieces[:-1]:
+    for made in chunks[:-1]:
         reign.propose(made)
         for _ in range(4):
             reign.pass_time(1.0)
@@ -228,7 +228,7 @@ def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign = Reign()
     queries = Queries("shop", reign.leader, History(ORIGIN))
     reign.write()
-    mark = reign.leader.window.place(reign.leader.window.end)
+    mark = reign.leader.window.position(reign.leader.window.end)
     assert not queries.finished(Waiting("token", mark, True, reign.now + 1, reign.now), reign.now)
     reign.pass_time(1.0)
     assert queries.tick(reign.now)

@@ -153,9 +153,9 @@ def test_each_kind_of_query_is_one_commit_and_one_transaction(db):
 def test_group_commit_keeps_transactions_apart_and_forgets_a_rollback(db):
     inserts = [query(f"INSERT INTO t VALUES ({n}, {n})") for n in (1, 2)]
     with pytest.raises(Apart):
-        db.engine.execute_together([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
+        db.engine.execute_group([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
     before = db.commits
-    db.engine.execute_together(inserts, SECONDS)
+    db.engine.execute_group(inserts, SECONDS)
     assert (db.summary(), db.commits - before) == ("insert:1; insert:2;", 1)
 
 
