@@ -158,7 +158,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
     match core:
         case follower.FollowerLog():
             begins = f"{show(core.index.base)}.." if core.index.base.sequence else ""
-            log = f"log {begins}{show(core.index.chunks) or ('' if begins else '0/0')} confirmed {show(core.committed)}"
+            log = f"log {begins}{show(core.index.chunks) or ('' if begins else '0/0')} committed {show(core.committed)}"
             lease = f"lease {core.lease_seconds(now):g}{', gave up' if core.gave_up else ''}"
             return f"{log} promised {core.promised} {lease}"
         case replica.ReplicaLog():
@@ -173,6 +173,6 @@ def state(core: Core, entries: Entries, now: float) -> str:
             answers = "may answer" if lead.may_answer(now) else "may not answer"
             quorum = "a quorum" if lead.voters.has_quorum(now) else "no quorum"
             return (
-                f"{core.phase.name} confirmed {show(lead.committed)} window {window}, "
+                f"{core.phase.name} committed {show(lead.committed)} window {window}, "
                 f"{', '.join(peers)}, {answers}, {quorum}"
             )

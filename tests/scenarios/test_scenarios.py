@@ -29,7 +29,7 @@ def test_there_are_scenarios_of_every_core() -> None:
 
 def test_what_is_printed_takes_the_place_of_what_was_expected() -> None:
     text = "# Prose.\n\nlog 0/0 1/1\nfollower a at=1/1\nshow a\n----\nanything\n"
-    said = "a: log 1/1 confirmed 0/0 promised 0 lease 0"
+    said = "a: log 1/1 committed 0/0 promised 0 lease 0"
     assert played(text, World().run) == text.replace("anything", said)
 
 

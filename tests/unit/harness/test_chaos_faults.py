@@ -18,7 +18,7 @@ from tests.chaos.rules import Clock, Cut, Disk, DiskFault, World
 from tests.chaos.wrong_clocks import WrongClocks
 from tests.chaos.wrong_disks import wrong_files
 from tests.chaos.wrong_streams import dialling
-from tests.unit.log_model import OWNER, begin, entries, place_of
+from tests.unit.log_model import OWNER, begin, entries, position_of
 from tests.unit.stream_world import DIALLER, LISTENER, append, run_on
 
 from raylite.actors.core.messages import Appended
@@ -81,7 +81,7 @@ def test_a_failed_sync_costs_what_it_covered_and_nothing_before(tmp_path: Path) 
     journal.write(begin("a") + first)
     journal.sync()
     rules.write(tmp_path, [Disk("follower:1", DiskFault.FAILED_SYNC, soon())])
-    journal.write(entries("a", 1, end=place_of(first[-1])))
+    journal.write(entries("a", 1, end=position_of(first[-1])))
     with pytest.raises(StorageFailed, match="fails to sync"):
         journal.sync()
     journal.close()
@@ -117,7 +117,7 @@ def test_a_torn_write_ends_the_process_and_what_was_synced_is_there(tmp_path: Pa
     rules.write(tmp_path, [Disk("follower:1", DiskFault.TORN, soon(), seed=3)])
     child = os.fork()
     if not child:
-        journal.write(entries("a", 20, end=place_of(first[-1])))
+        journal.write(entries("a", 20, end=position_of(first[-1])))
         os._exit(0)
     assert os.WTERMSIG(os.waitpid(child, 0)[1]) == signal.SIGKILL
     rules.write(tmp_path, [])
@@ -131,7 +131,7 @@ def test_a_torn_write_ends_the_process_and_what_was_synced_is_there(tmp_path: Pa
 def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_counts(tmp_path: Path) -> None:
     world, first = World(tmp_path), entries("a", 3)
     journal = journal_on(tmp_path, world)
-    for batch in (begin("a"), first, entries("a", 1, end=place_of(first[-1]))):
+    for batch in (begin("a"), first, entries("a", 1, end=position_of(first[-1]))):
         journal.write(batch)
         journal.sync()
     os.close(journal._lock)  # pyright: ignore[reportPrivateUsage] - a kill leaves no mark behind
