@@ -23,6 +23,8 @@ from raylite.policies.regions import Regions
 REGIONS: Final = ("enam", "wnam", "weur", "eeur")
 ONE_WAY_MS: Final = {pair: (Regions().round_trip_ms(*pair) or 0.0) / 2 for pair in combinations(REGIONS, 2)}
 
+pytestmark = pytest.mark.timeout(600)  # the first test also starts four nodes
+
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
@@ -37,6 +39,12 @@ def nodes() -> Iterator[Nodes]:
         made.raylite("execute", "shop", "--command", "CREATE TABLE t (region, n)")
         yield made
     subprocess.run(["rm", "-r", folder], check=True)
+
+
+@pytest.fixture(autouse=True)
+def empty_table(nodes: Nodes) -> None:
+    """Rows that a failed test left would look like writes that were applied twice."""
+    nodes.raylite("execute", "shop", "--command", "DELETE FROM t")
 
 
 def use(nodes: Nodes, seconds: float) -> dict[str, subprocess.Popen[str]]:
@@ -59,7 +67,6 @@ def ended(nodes: Nodes, users: dict[str, subprocess.Popen[str]]) -> dict[str, An
         assert one["backwards"] == 0
         assert set(one["acknowledged"]) <= set(held)
         assert len(set(held)) == len(held), "nothing is applied twice"
-    nodes.raylite("execute", "shop", "--command", "DELETE FROM t")
     return said
 
 
@@ -76,7 +83,6 @@ def test_a_copy_is_hardly_later_than_light(nodes: Nodes) -> None:
         print(f"enam to {region}: {lag_ms:.1f} ms, one way {light_ms:g}")
         assert len(late[region]) >= 5
         assert lag_ms < 1.2 * light_ms
-    nodes.raylite("execute", "shop", "--command", "DELETE FROM t")
 
 
 @pytest.mark.parametrize("both_ways", [True, False])

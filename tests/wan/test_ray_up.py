@@ -54,6 +54,7 @@ class Machines:
             (disk / "root" / ".config" / "pip").mkdir(parents=True)
             (disk / "tmp").mkdir(mode=0o777)
             (disk / "root" / "region").write_text(f"{region}\n")
+            (disk / "root" / "ray_bootstrap_config.yaml").write_text("{}\n")  # Ray asks no metadata service
             (disk / "root" / ".bashrc").write_text("# of this machine\n")
             (disk / "sshd").write_text(
                 f"HostKey {disk}/host_key\nAuthorizedKeysFile {disk}/key.pub\nStrictModes no\nPidFile none\n"
@@ -141,6 +142,7 @@ print("replicas in", *sorted(shop.info().replicas), "answer", shop.with_session(
 """
 
 
+@pytest.mark.timeout(1200)  # both machines install Ray
 def test_ray_up_a_program_and_ray_down(machines: Machines) -> None:
     machines.ray("up", "--yes", "--no-config-cache")
     until(lambda: machines.ray("exec", "ray list nodes").count("ALIVE") == 2, 300)
