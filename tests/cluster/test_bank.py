@@ -67,14 +67,22 @@ def test_no_money_is_lost_or_made_while_the_primary_is_killed_every_few_seconds(
             assert found == ACCOUNTS * EACH
             await asyncio.sleep(0.01)
 
+    async def serve() -> None:
+        """Let each primary commit some transfers, however busy the machine is."""
+        goal = Counter(told.values())["done"] + 25
+        async with asyncio.timeout(60):
+            await asyncio.sleep(PAUSE)
+            while Counter(told.values())["done"] < goal:
+                await asyncio.sleep(0.1)
+
     async def main() -> None:
         here = await raylite.connect_async(database.name)
         looking = asyncio.create_task(look(here))
         clients = [asyncio.create_task(client(here, number)) for number in range(CLIENTS)]
         for _ in range(int(SECONDS / PAUSE)):
-            await asyncio.sleep(PAUSE)
+            await serve()
             await send(primary_name(database.name), signal.SIGKILL)
-        await asyncio.sleep(PAUSE)
+        await serve()
         for one in clients:
             one.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
@@ -86,7 +94,6 @@ def test_no_money_is_lost_or_made_while_the_primary_is_killed_every_few_seconds(
         assert not moved & {name for name, outcome in told.items() if outcome == "not done"}, (
             "refused and there"
         )
-        assert len(done) > 100, Counter(told.values())
         assert await here.prepare("SELECT sum(money) AS n FROM account").first("n") == ACCOUNTS * EACH
         await copies_agree(here)
         print(Counter(told.values()))
