@@ -16,6 +16,8 @@ MEASURING = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 """Pauses between pings. They start short, because a sample taken during startup is often too high."""
 MEASURED_ACTORS: Final = 1024
 """Actors whose samples are kept. A guest has none, because its host is measured instead."""
+_LATE_SECONDS: Final = 0.5
+"""Delay from which a timer counts as late."""
 
 
 class Watched(Protocol):
@@ -70,12 +72,15 @@ async def watch(connection: Watched, measured: Callable[[float], None]) -> None:
     """Ping until the connection closes, and report each round trip in milliseconds.
 
     A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
+    A timeout that fires late shows that this process was stalled, and says nothing about the actor.
     """
+    loop = asyncio.get_running_loop()
     pauses = (MEASURING.delay(taken, machine.here.random()) for taken in count())
     while connection.is_open:
         await asyncio.sleep(next(pauses))
+        late = loop.time() + limits.MISSED_SECONDS + _LATE_SECONDS
         try:
             measured(1000 * await connection.ping(limits.MISSED_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer
-            if connection.waiting:
+            if connection.waiting and loop.time() < late:
                 connection.abort(f"the actor did not respond to a ping within {limits.MISSED_SECONDS:g} s")

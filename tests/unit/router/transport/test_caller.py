@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 
 import pytest
+from tests.unit import virtual_loop
 
 from raylite.actors.cluster.locations import Locations
 from raylite.actors.stream.hello import Endpoint
@@ -59,6 +60,18 @@ def test_a_bad_first_measurement_is_made_good_well_before_the_next_silence() -> 
     pauses = [MEASURING.delay(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)]
     assert sum(pauses[:3]) < limits.PEER_SILENCE_SECONDS / 2
     assert max(pauses) <= limits.PEER_SILENCE_SECONDS
+
+
+def test_a_stall_of_the_client_does_not_abort_its_connection() -> None:
+    class Stalled(FakeConnection):
+        async def ping(self, seconds):
+            await asyncio.sleep(seconds + stalls.pop(0))
+            raise SILENT
+
+    stalls = [3.0, 1.0, 0.0]
+    connection = Stalled(waiting=1)
+    virtual_loop.run(watch(connection, deque[float]().append))
+    assert (stalls, connection.is_open) == ([], False)
 
 
 def test_a_connection_is_given_up_only_if_somebody_waits_for_it() -> None:
