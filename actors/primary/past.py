@@ -12,7 +12,6 @@ from raylite.actors.cold.fork import fork_base
 from raylite.actors.features.files.imports import take
 from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import threads
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.replacement import Replacement
@@ -146,45 +145,3 @@ async def _unseed_later(place: Path) -> None:
     await asyncio.sleep(limits.SEED_SECONDS)
     with contextlib.suppress(OSError):
         await threads.run(Generation.unseed, place)
-
-
-class PastMethods:
-    """The same as methods of the primary's actor, for callers who name the database: another may have its name by now.
-
-    All raise `DatabaseNotFound` if that is so.
-    """
-
-    past: PrimaryPast
-
-    async def verified(self, found: Verified) -> None:
-        """Hears of each comparison that somebody asked for."""
-
-    async def moment(self, database_id: str, time_us: int) -> str:
-        """See `Archiving.moment`."""
-        return await self.past.of(database_id).moment(time_us)
-
-    async def span(self, database_id: str) -> TimeSpan:
-        """See `Archiving.span`."""
-        return await self.past.of(database_id).span()
-
-    async def prepare(self, database_id: str, bookmark: str) -> None:
-        """See `PrimaryPast.prepare`."""
-        await self.past.of(database_id).prepare(bookmark)
-
-    async def restore(self, database_id: str, bookmark: str) -> Restored:
-        """See `PrimaryPast.restore`."""
-        return await self.past.of(database_id).restore(bookmark)
-
-    async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
-        """The id of a fork, and what it begins with; another one at each call, for what is now is soon another entry.
-
-        See `PrimaryPast.fork`.
-        """
-        fork_id = token_hex(16)
-        return fork_id, await self.past.of(database_id).fork(fork_id, bookmark)
-
-    async def verify(self, database_id: str) -> Verified:
-        """See `PrimaryPast.verify`."""
-        found = await self.past.of(database_id).verify()
-        await self.verified(found)
-        return found

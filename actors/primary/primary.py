@@ -15,10 +15,9 @@ from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
-from raylite.actors.platform.machine import boottime, wall_us
+from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.primary.archiving import Archiving, CommittedLog, as_problem
-from raylite.actors.primary.control import ControlMethods
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.hibernation import RestartTimer, ask_for_rest, checkpoint, is_settled
@@ -27,13 +26,14 @@ from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PrimaryPast
 from raylite.actors.primary.replay import advance_by, bring_up
 from raylite.actors.primary.replicator import Replicator
+from raylite.actors.primary.resolution import Resolution
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.registry_client import Registrar
-from raylite.actors.service.service import Hosting, Surroundings
+from raylite.actors.service.service import Hosting, Service, Surroundings
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
@@ -44,6 +44,7 @@ from raylite.actors.writer.handoff import HandOver
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.catalogue import Fork
 from raylite.policies.cursor import CursorRequest
 from raylite.policies.errors import (
     Error,
@@ -54,11 +55,11 @@ from raylite.policies.errors import (
 from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, CopyCheck
+from raylite.policies.status import ActorStatus, CopyCheck, Restored, TimeSpan, Verified
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
 
 
-class Primary(ControlMethods):
+class Primary(Service):
     """One database's primary, from its start until it is fenced or stopped: one reign."""
 
     def __init__(
@@ -239,6 +240,94 @@ class Primary(ControlMethods):
     def registrar(self) -> Registrar:
         """The registry, which may be this very actor."""
         return self.around.registrar
+
+    # Inspection and repair, for the registry and for operators
+
+    async def replace_follower(self, follower: str, other: str = "") -> str:
+        """See `Replacing.replace`."""
+        await self._opening.wait()
+        if self._duties is None:
+            raise NotPrimary(self.config.database, 0)
+        return await self._duties.replacing.replace(follower, other)
+
+    async def current_members(self) -> tuple[str, ...]:
+        """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
+        leader = self._leader()
+        if (
+            self.replicator is None
+            or leader is None
+            or not await self.replicator.has_lease()
+            or leader.changes_members
+        ):
+            return ()
+        return tuple(one.follower for one in leader.members.current)
+
+    async def flush(self) -> None:
+        """Return once cold storage holds every confirmed entry, or at once if cold storage is off.
+
+        Raises `NotPrimary` if this primary does not open, and `Unreachable` if the upload fails or times out.
+        """
+        if not self.settings.cold:
+            return
+        await self._opening.wait()
+        leader = self._leader()
+        if leader is None or self.archiving is None:
+            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
+        await self.archiving.flush(leader.committed)
+
+    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
+        """Accept the loss of confirmed entries that this primary's log lacks. See `Resolution`."""
+        if self.replicator is None:
+            raise NotPrimary(self.config.database, 0)
+        resolution = Resolution(self, self.replicator)
+        done = resolution.unblock()
+        if done:
+            await self._opening.wait()
+        return [*done, *await resolution.release_followers(others)]
+
+    async def resolve_cold_storage(self, take: bool) -> list[str]:
+        """Report an archive that ends in another history, or take it over. See `Resolution`."""
+        if not self.settings.cold:
+            return []
+        if self.replicator is None or self.archiving is None:
+            raise NotPrimary(self.config.database, self._epoch())
+        resolution = Resolution(self, self.replicator)
+        if not take:
+            return await resolution.check_cold_storage(self.archiving)
+        return await resolution.take_cold_storage(self.archiving, self.past.take)
+
+    # Time travel. These methods raise `DatabaseNotFound` if the name now belongs to a database with another id.
+
+    async def moment(self, database_id: str, time_us: int) -> str:
+        """See `Archiving.moment`."""
+        return await self.past.of(database_id).moment(time_us)
+
+    async def span(self, database_id: str) -> TimeSpan:
+        """See `Archiving.span`."""
+        return await self.past.of(database_id).span()
+
+    async def prepare(self, database_id: str, bookmark: str) -> None:
+        """See `PrimaryPast.prepare`."""
+        await self.past.of(database_id).prepare(bookmark)
+
+    async def restore(self, database_id: str, bookmark: str) -> Restored:
+        """See `PrimaryPast.restore`."""
+        return await self.past.of(database_id).restore(bookmark)
+
+    async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
+        """The id of a fork, and what it begins with; another one at each call, for what is now is soon another entry.
+
+        See `PrimaryPast.fork`.
+        """
+        fork_id = token_hex(16)
+        return fork_id, await self.past.of(database_id).fork(fork_id, bookmark)
+
+    async def verify(self, database_id: str) -> Verified:
+        """See `PrimaryPast.verify`."""
+        found = await self.past.of(database_id).verify()
+        if self._duties is not None:
+            await self._duties.verified(found)
+        return found
 
     # The reign
 
@@ -476,3 +565,9 @@ class Primary(ControlMethods):
         if made:
             self.replicator.replicate(made)
         self._hand_over.regulate(self.replicator.core.leader)
+
+    def _epoch(self) -> int:
+        return self.replicator.core.epoch if self.replicator else 0
+
+    def _leader(self) -> Leader | None:
+        return self.replicator.core.leader if self.replicator else None
