@@ -14,16 +14,29 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.service.rpc import is_not_running, remote
 from raylite.actors.service.service import Service
 from raylite.policies import limits
-from raylite.policies.catalogue import Placement
+from raylite.policies.catalogue import DatabaseEntry, Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_current_lag
 from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
-from raylite.router.client.handle_router import HandleRouter
+from raylite.router.client.handle_router import HandleRouter, SystemReference
+from raylite.router.client.regions import default_region
+from raylite.router.client.runtime import Runtime
 
 T = TypeVar("T")
+
+
+def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
+    """Return a handle for a client in `region`. It sends its queries through the connections of `runtime`."""
+    settings = runtime.settings
+    data_dir = "" if runtime.is_local else settings.data_dir
+    system = SystemReference(settings.system_id, data_dir, settings.config, default_region(settings))
+    router = HandleRouter(entry.name, system, region)
+    router.attach(runtime)
+    runtime.routing.remember(entry)
+    return AsyncDatabase(router, entry.database_id, DatabaseAdmin(router, entry.database_id))
 
 
 class DatabaseAdmin:
@@ -85,7 +98,7 @@ class DatabaseAdmin:
         where = (await self._primary()).region
         with changing(name):
             entry = await self._registry().create(name, where, where, "auto", fork_id, fork, "", mode.value)
-        return await (await self._router.runtime()).open(entry, where)
+        return open_handle(await self._router.runtime(), entry, where)
 
     async def verify(self) -> Verified:
         """Check the database's integrity."""

@@ -7,20 +7,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Self
+from functools import partial
+from typing import Self
 
 import msgspec
 
+from raylite.actors.platform.executor import to_daemon_thread
 from raylite.policies.config import Config
+from raylite.policies.errors import NotAllowed
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
+from raylite.router.client.lifecycle import join_for_handle
+from raylite.router.client.process import process
 from raylite.router.client.regions import node_region
+from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router
-from raylite.router.transport.caller import Caller
-
-if TYPE_CHECKING:
-    from raylite.router.client.runtime import Runtime
+from raylite.router.transport.caller import FORKED, Caller
 
 
 class SystemReference(msgspec.Struct, frozen=True):
@@ -80,8 +83,6 @@ class HandleRouter(Router):
         """
         if self._runtime is not None:
             return self._runtime
-        from raylite.router.client.connecting import runtime_of  # noqa: PLC0415 - that module creates routers
-
         runtime = await runtime_of(self._system)
         self.attach(runtime)
         return runtime
@@ -90,6 +91,31 @@ class HandleRouter(Router):
         """Replace the transport and the directory, also for the requests in progress."""
         self._transport = self._destination.transport = ports
         self._directory = self._destination.directory = ports
+
+
+async def runtime_of(system: SystemReference) -> Runtime:
+    """Return this event loop's runtime for the system of a detached handle. Join that system, but never start one.
+
+    Raises:
+        NotAllowed: This process was forked, uses another system, or does not run the handle's local system.
+        Unreachable: The system is not running.
+    """
+    if process.is_forked:
+        raise NotAllowed(*FORKED)
+    if system.data_dir and not process.is_connected:
+        await to_daemon_thread(partial(join_for_handle, system.data_dir))
+    joined = process.settings
+    if joined is not None and joined.system_id == system.system_id:
+        return await process.runtime(joined)
+    if not system.data_dir:
+        raise NotAllowed(
+            "using a handle of a `raylite.local()` system in another process, or after that system has stopped,",
+            "To share a database with Ray tasks or other processes, run raylite on Ray: omit `raylite.local()`.",
+        )
+    raise NotAllowed(
+        f"using a handle of the raylite system in {system.data_dir} in a process that uses another system",
+        "Connect to the database by name instead.",
+    )
 
 
 class _Detached:

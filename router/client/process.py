@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +81,22 @@ class Process:
     def is_connected(self) -> bool:
         """Whether the process has joined a system, and has neither left its Ray cluster nor changed to another."""
         return self.settings is not None and (self.local is not None or nodes.cluster_name() == self.cluster)
+
+    async def runtime(self, joined: Settings) -> Runtime:
+        """Return the running event loop's runtime, and create it on first use."""
+        loop, runtimes = asyncio.get_running_loop(), self.runtimes
+        if (runtime := runtimes.get(loop)) is not None:
+            return runtime
+        for known in list(runtimes):
+            # This loop ended without closing its generators, so the garbage collector must close its sockets.
+            if known.is_closed():
+                runtimes.pop(known, None)
+        streams = os.environ.get("RAYLITE_CALLS", "stream") != "ray"
+        runtime = runtimes[loop] = Runtime(
+            joined, streams=streams, around=self.around, is_local=self.local is not None
+        )
+        await runtime.close_with_loop(partial(runtimes.pop, loop, None))
+        return runtime
 
 
 process = Process()

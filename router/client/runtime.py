@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
+from typing import Protocol
 from weakref import WeakSet
 
 from raylite.actors.cluster.handles import RaySurroundings
-from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.system import Settings
-from raylite.router.client.admin import DatabaseAdmin
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region, node_region
 from raylite.router.transport.caller import Caller
 from raylite.router.transport.routing_table import RoutingTableWatcher
+
+
+class Detachable(Protocol):
+    """A handle's router, which outlives the event loop whose connections it uses."""
+
+    def detach(self) -> None:
+        """Stop using the connections of an event loop that is ending."""
+        ...
 
 
 class Runtime:
@@ -40,20 +45,10 @@ class Runtime:
     ) -> None:
         self.settings, self.streams, self.around = settings, streams, around or RaySurroundings()
         self.routing = RoutingTableWatcher(settings, self.around)
-        self.routers: WeakSet[HandleRouter] = WeakSet()
+        self.routers: WeakSet[Detachable] = WeakSet()
         self._callers: dict[str, Caller] = {}
-        data_dir = "" if is_local else settings.data_dir
-        self._system = SystemReference(
-            settings.system_id, data_dir, settings.config, default_region(settings)
-        )
+        self.is_local = is_local
         self._is_closed = False
-
-    async def open(self, entry: DatabaseEntry, region: str) -> AsyncDatabase:
-        """Return a handle for a client in `region`."""
-        router = HandleRouter(entry.name, self._system, region)
-        router.attach(self)
-        self.routing.remember(entry)
-        return AsyncDatabase(router, entry.database_id, DatabaseAdmin(router, entry.database_id))
 
     def caller(self, region: str) -> Caller:
         """Return the caller that all clients in `region` share."""

@@ -11,6 +11,7 @@ from raylite.actors.service.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY
+from raylite.router.client.admin import open_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
 from raylite.router.http.ports import Target
@@ -74,7 +75,7 @@ class GatewayDatabases:
 
     async def open(self, name: str) -> AsyncDatabase:
         """See `Management`."""
-        return await self._runtime.open(await self.lookup(name), self._region)
+        return open_handle(self._runtime, await self.lookup(name), self._region)
 
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
         """See `Management`."""

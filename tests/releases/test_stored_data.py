@@ -20,12 +20,13 @@ from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members
 from raylite.policies.tokens import parts_of
 from raylite.policies.versions import DATA_FORMAT
+from raylite.router.client.admin import open_handle
 
 NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 
 
 async def databases(world):
-    return {one.name: await world.runtime.open(one, HERE) for one in await world.ask("databases")}
+    return {one.name: open_handle(world.runtime, one, HERE) for one in await world.ask("databases")}
 
 
 @pytest.mark.parametrize("fixture", ["stopped", "killed", "recovered"])

@@ -11,7 +11,7 @@ import raylite
 from raylite.actors.cluster import nodes
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.system import Settings
-from raylite.router.client import api, connecting
+from raylite.router.client import api, handle_router
 from raylite.router.client.handle_router import HandleRouter
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
@@ -106,7 +106,7 @@ def test_unpickling_does_not_connect(shop, monkeypatch):
     """Ray holds a lock while it unpickles, and a call to an actor would wait for that lock forever."""
     data = pickle.dumps((shop, shop.with_session()))
     monkeypatch.setattr(background, "run", pytest.fail)
-    monkeypatch.setattr(connecting, "runtime_of", pytest.fail)
+    monkeypatch.setattr(handle_router, "runtime_of", pytest.fail)
     database, session = copied(pickle.loads(data))
     assert repr(database) == "<database shop from local>"
     assert repr(session) == "<session on shop from local>"

@@ -31,6 +31,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.system import REGISTRY, Settings, primary_name
 from raylite.router.client import api
+from raylite.router.client.admin import open_handle
 from raylite.router.client.runtime import Runtime
 
 TEST = """
@@ -120,7 +121,7 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), around=around
         )
         entry = await around.call(REGISTRY, "create", "shop", "", HERE, "auto")
-        database = await runtime.open(entry, HERE)
+        database = open_handle(runtime, entry, HERE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         system._services[primary_name("shop")].around.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
@@ -146,7 +147,7 @@ class World:
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
-        found = await (await self.runtime.open(entry, HERE)).prepare("SELECT n FROM t").raw()
+        found = await (open_handle(self.runtime, entry, HERE)).prepare("SELECT n FROM t").raw()
         return {number for (number,) in found}
 
 
@@ -170,7 +171,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
         raise Unreachable("the fork's node", "it is another one")
 
     async def case(world: World) -> None:
-        database = await world.runtime.open(await world.ask("create", "shop", "", HERE, "auto"), HERE)
+        database = open_handle(world.runtime, await world.ask("create", "shop", "", HERE, "auto"), HERE)
         await database.exec("CREATE TABLE t (n)")
         call, numbers = world.around.call, itertools.count()
 
@@ -193,7 +194,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
-        database = await world.runtime.open(await world.ask("create", "shop", "", HERE, "auto"), HERE)
+        database = open_handle(world.runtime, await world.ask("create", "shop", "", HERE, "auto"), HERE)
         await database.exec("CREATE TABLE t (n)")
         span = await database.span()
         now = span.newest_us / 1e6
@@ -219,8 +220,8 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         counts = list[int]()
         for number in range(4):
-            database = await world.runtime.open(
-                await world.ask("create", f"x{number}", "", HERE, "auto"), HERE
+            database = open_handle(
+                world.runtime, await world.ask("create", f"x{number}", "", HERE, "auto"), HERE
             )
             await database.exec("CREATE TABLE t (n)")
             await world.ask("delete", f"x{number}")
@@ -237,7 +238,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
     async def case(world: World) -> None:
         ask, rows, acknowledged = world.ask, world.rows, set[int]()
         shop = await ask("create", "shop", "", HERE, "auto")
-        database = await world.runtime.open(shop, HERE)
+        database = open_handle(world.runtime, shop, HERE)
         await database.exec("CREATE TABLE t (n)")
 
         async def write(numbers: Iterable[int]) -> None:
@@ -298,7 +299,7 @@ def test_a_database_whose_deletion_fails_answers_again(
 
     async def case(world: World) -> None:
         shop = await world.ask("create", "shop", "", HERE, "auto")
-        database = await world.runtime.open(shop, HERE)
+        database = open_handle(world.runtime, shop, HERE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr(Catalogue, "delete", refuse)

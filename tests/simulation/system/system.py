@@ -57,6 +57,7 @@ from raylite.policies.system import (
     replica_name,
 )
 from raylite.policies.system import Node as Named
+from raylite.router.client.admin import open_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
 
@@ -582,4 +583,4 @@ class Driver:
 
     async def connect(self, name: str, region: str = "") -> AsyncDatabase:
         """As `raylite.connect_async(name, create=True, region=region)`."""
-        return await self._runtime.open(await self.entry(name), region or self.region)
+        return open_handle(self._runtime, await self.entry(name), region or self.region)

@@ -14,7 +14,7 @@ from raylite.actors.cluster import nodes, system
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import api, connecting, lifecycle
+from raylite.router.client import api, handle_router, lifecycle
 from raylite.router.client.handle_router import SystemReference
 from raylite.router.client.process import process
 
@@ -131,10 +131,10 @@ def test_ray_client_is_refused_by_name(ray, tmp_path, monkeypatch):
 def test_unpickled_handle_joins_from_a_task_and_starts_nothing(ray, tmp_path):
     reference = SystemReference("system", str(tmp_path), DEFAULT_CONFIG, "local")
     with pytest.raises(raylite.Unreachable, match="raylite is not running"):
-        asyncio.run(connecting.runtime_of(reference))
+        asyncio.run(handle_router.runtime_of(reference))
     assert not ray.addresses
     ray.name = "session"  # a worker is connected from its start
-    assert asyncio.run(connecting.runtime_of(reference)).settings is ray.settings
+    assert asyncio.run(handle_router.runtime_of(reference)).settings is ray.settings
     assert not ray.addresses
 
 

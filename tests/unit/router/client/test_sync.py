@@ -28,7 +28,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import NEEDS_WRITER, Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import connecting, sync
+from raylite.router.client import sync
 from raylite.router.client.process import process
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import Background
@@ -262,13 +262,13 @@ def test_runtimes_of_ended_event_loops_are_released() -> None:
     settings = Settings("system", "data", b"key", Regions())
 
     async def open_without_tasks() -> None:
-        await (await connecting._runtime(settings)).routing.close()
+        await (await process.runtime(settings)).routing.close()
 
     loop = asyncio.new_event_loop()
     loop.run_until_complete(open_without_tasks())
     loop.close()  # without `shutdown_asyncgens`
     assert list(process.runtimes) == [loop]
-    asyncio.run(connecting._runtime(settings))
+    asyncio.run(process.runtime(settings))
     assert not process.runtimes
 
 

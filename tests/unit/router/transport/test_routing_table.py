@@ -14,6 +14,7 @@ from raylite.policies.catalogue import RoutingTable
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.regions import Regions
 from raylite.policies.routing import Nearest
+from raylite.router.client.admin import open_handle
 from raylite.router.transport import routing_table
 from raylite.router.transport.local_replicas import LocalReplicas
 from raylite.router.transport.replica_requests import wanted_region
@@ -22,7 +23,7 @@ from raylite.router.transport.replica_requests import wanted_region
 async def using(world: World, *names: str) -> None:
     await world.add(*map(database, names))
     for name in names:
-        await world.runtime.open(world.catalogue[name], "weur")
+        open_handle(world.runtime, world.catalogue[name], "weur")
     await asyncio.sleep(3)
     world.calls.clear()
     world.routes_sent = 0
@@ -36,7 +37,7 @@ def host_of(world: World, name: str) -> str | None:
 def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() -> None:
     async def case(world: World) -> None:
         await world.add(database("opened"), database("other"))
-        await world.runtime.open(world.catalogue["opened"], "weur")
+        open_handle(world.runtime, world.catalogue["opened"], "weur")
         await world.query("opened")
         assert not world.calls["wake"]
         began = now()
