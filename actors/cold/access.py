@@ -1,4 +1,4 @@
-"""One service's access to a database's archive."""
+"""A primary's revocable access to its database's archive, and the workers that run blocking archive jobs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raylite.policies.system import Settings
 
 T = TypeVar("T")
 _MAX_JOBS: Final = 4096
-"""Jobs of one kind that a database may have waiting. Only time travel has more than a few."""
+"""Limit on a database's waiting jobs of one kind. Only time travel has more than a few."""
 
 
 class Access:
@@ -28,38 +28,38 @@ class Access:
         self.is_fenced = False
 
     def archive(self, marker_age_seconds: float = MARKER_SECONDS) -> Archive:
-        """Return an archive for one thread at a time. Its first request checks the store's marker."""
+        """Return an archive for use by one thread at a time. Its first request checks the store's marker."""
         address = self._settings.cold
         connected = partial(connect, address, self._settings.system_id, marker_age_seconds)
         return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
 
     def fence(self) -> None:
-        """Start no more jobs, and make running jobs fail at their next request."""
+        """Reject new jobs, and make running jobs fail at their next request to the store."""
         self.is_fenced = True
 
     def check(self) -> None:
-        """Raise `Unreachable` after `fence`."""
+        """Raise `Unreachable` if the access has been fenced."""
         if self.is_fenced:
             raise _stopped()
 
 
 class Worker:
-    """Runs one kind of blocking work for one database. It implements the uploader's `Ground`."""
+    """Runs one kind of blocking archive job for one database. It implements `UploadEnvironment`."""
 
     def __init__(self, access: Access, lane: Executor) -> None:
         self._access, self._lane = access, lane
         self._jobs = 0
 
     def now(self) -> float:
-        """See `Ground.now`."""
+        """See `UploadEnvironment.now`."""
         return machine.boottime()
 
     def jitter(self) -> float:
-        """See `Ground.jitter`."""
+        """See `UploadEnvironment.jitter`."""
         return machine.here.random()
 
     def nonce(self) -> str:
-        """See `Ground.nonce`."""
+        """See `UploadEnvironment.new_upload_id`."""
         return machine.token_hex(8)
 
     async def work(self, job: Callable[[], T]) -> T:

@@ -1,7 +1,8 @@
-"""One database's archive: what cold storage holds of it, and what is read to have it at some entry again.
+"""One database's archive in cold storage: adds to it, inspects it, and plans restores from it.
 
-The archive begins with a snapshot, that of the database before its first entry or of its parent. Segments and further
-snapshots come after that. It never believes a listing alone: what counts is what the running digest leads to.
+An archive starts with a snapshot, either of the empty database or of a fork's parent. Log segments and later
+snapshots follow. A listing alone is never trusted: a segment counts only if the log's running digest leads to
+it.
 """
 
 from __future__ import annotations
@@ -25,17 +26,22 @@ from raylite.policies.limits import COLD_LOG_LEAST_BYTES, COLD_LOG_SEGMENTS
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """A whole entry and the time in it, microseconds since 1970."""
+    """A complete log entry to which a database can be restored, with its timestamp in microseconds since
+    1970.
+    """
 
     bookmark: Bookmark
     time_us: int
 
 
 class Held(msgspec.Struct, frozen=True):
-    """What cold storage holds of a database: everything up to `newest`, from the snapshot `manifest` on.
+    """The result of inspecting an archive, which can restore every entry from `manifest` up to `newest`.
 
-    chain: the log behind that snapshot; log_bytes: objects that a restore reads besides chunks; problems: in words;
-    gap: the first segment that does not continue the log, as one before it is missing, "" if none is.
+    Attributes:
+        chain: The log segments that follow the snapshot.
+        log_bytes: The size of the log segments that a restore reads in addition to the snapshot chunks.
+        problems: Descriptions of corrupt objects and of a gap.
+        gap: The name of the first segment after a missing part of the log, or "" if nothing is missing.
     """
 
     newest: Moment
@@ -46,7 +52,7 @@ class Held(msgspec.Struct, frozen=True):
     gap: str = ""
 
     def check_whole(self) -> None:
-        """Raises `Corrupt` if there was more: nobody may take what is held for the newest state."""
+        """Raise `Corrupt` if the log has a gap, because `newest` is then not the database's newest state."""
         if self.gap:
             raise Corrupt(
                 "cold storage",
@@ -60,19 +66,19 @@ class Held(msgspec.Struct, frozen=True):
 
     @property
     def last_us(self) -> int:
-        """The time in its last piece, microseconds since 1970."""
+        """The timestamp of the last archived log chunk, in microseconds since 1970."""
         return self.chain.steps[-1].segment.last_us if self.chain.steps else self.newest.time_us
 
     def wants_snapshot(
         self, least_bytes: int = COLD_LOG_LEAST_BYTES, most_segments: int = COLD_LOG_SEGMENTS
     ) -> bool:
-        """Whether it is time for a new one: the log behind the last is longer than the database, or in many parts."""
+        """Return whether a snapshot is due: the log since the last one outgrew it, or has too many segments."""
         segments = len(self.chain.steps) + sum(len(one.segments) for one in self.manifest.tails)
         return segments > most_segments or self.log_bytes > max(self.manifest.chunk_bytes, least_bytes)
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What makes the database at `goal`: a snapshot, and a chain from there that ends at it."""
+    """The objects that restore a database to `goal`: a snapshot, and the log segments from there to `goal`."""
 
     goal: Bookmark
     manifest: Manifest
@@ -80,10 +86,13 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Archive:
-    """The archive of one database. For one thread at a time; any number of processes may have one."""
+    """The archive of one database.
+
+    Use an instance from one thread at a time. Processes can share an archive.
+    """
 
     def __init__(self, store: Store, database_id: str) -> None:
-        """Raises `ParameterError` if the id cannot be a part of a name."""
+        """Raise `ParameterError` if the database id is not valid in an object name."""
         self.store, self.database_id = store, database_id
         self.reader = SegmentReader(store)
         names.folder(database_id)
@@ -91,7 +100,10 @@ class Archive:
     # Writing
 
     def found(self, run: Run) -> Manifest:
-        """The snapshot that the archive of a database that is no fork begins with, held; the same at each call."""
+        """Archive the empty snapshot with which every database except a fork starts.
+
+        The call is idempotent.
+        """
         return write_snapshot(self.store, EmptySource(self.database_id), None, run)
 
     def upload(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
@@ -99,10 +111,11 @@ class Archive:
         return self.append(after, chunks).name
 
     def append(self, after: Bookmark, chunks: Sequence[bytes]) -> Contents:
-        """The segment of these confirmed pieces behind `after`, held: written, durable, and read back whole.
+        """Upload the committed log chunks that follow `after` as one segment, read it back, and return its
+        index.
 
-        `after` is a place that is held already. What is there under that name and damaged is replaced. Raises what the
-        store raises, and `Corrupt` if the pieces do not follow `after`.
+        `after` must already be archived. A corrupt object with the segment's name is replaced. Raises the
+        store's errors, and `Corrupt` if the log chunks do not follow `after`.
         """
         segment = cut(self.database_id, after, chunks)
         self.store.put(str(segment.name), segment.data)
@@ -114,10 +127,11 @@ class Archive:
             return self.reader.verified(segment.name)
 
     def snapshot(self, source: PageSource, run: Run, damaged: Collection[str] = ()) -> Manifest:
-        """The snapshot of `source`, held. damaged: chunks that must not be taken over, but written anew.
+        """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of
+        reused.
 
-        Raises `BookmarkError` unless the archive's log leads to that entry: a snapshot ahead of the log would leave
-        a gap behind it.
+        Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is
+        ahead of the log would leave a gap before it.
         """
         newest = next(self._manifests((), {}), None)
         self.plan(source.state.bookmark, damaged)
@@ -126,28 +140,33 @@ class Archive:
     # Reading
 
     def snapshots(self) -> list[tuple[SnapshotName, Object]]:
-        """All snapshots, ascending. Objects with other names are left out."""
+        """List the database's snapshots, oldest first. Objects with invalid names are skipped."""
         found = self.store.list(names.snapshot_folder(self.database_id))
         return [(name, one) for one in found if (name := _parsed_snapshot(one.name))]
 
     def segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, Object]]:
-        """All segments that end at or behind that entry. Objects with other names are left out."""
+        """List the log segments that end at or after the entry `since`.
+
+        Objects with invalid names are skipped.
+        """
         folder = names.log_folder(self.database_id)
         after = f"{folder}/{names.from_sequence(since)}" if since else ""
         return [(name, one) for one in self.store.list(folder, after) if (name := _parsed_segment(one.name))]
 
     def held(self) -> Held | None:
-        """What is held; None if the archive was never begun.
+        """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
 
-        The last segment is read whole: whoever wrote it may have ended before reading it back, whoever went on from
-        it had read it. Damaged objects are left out and named among the problems. Raises `Corrupt` if there are
-        snapshots but none can be read, so nobody takes damage for an empty archive.
+        The last segment is verified in full, because its uploader may have died before reading it back.
+        Earlier segments were verified by the uploader that continued from them. Corrupt objects are skipped
+        and reported as problems. Raises `Corrupt` if there are snapshots but none is readable, so that
+        corruption is never mistaken for an empty archive.
         """
         damaged: dict[str, str] = {}
         while True:
             try:
                 found = self._verified(damaged)
-                # What was listed while others came may lack one of them: only the second look says so.
+                # A listing that runs during uploads can miss a segment, so only a second listing proves a
+                # gap.
                 return self._verified(damaged) if found and found.gap else found
             except Corrupt as error:
                 if error.where in damaged or _parsed_segment(error.where) is None:
@@ -155,9 +174,10 @@ class Archive:
                 damaged[error.where] = error.summary
 
     def plan(self, goal: Bookmark, without: Collection[str] = ()) -> Plan:
-        """What to read to have the database at `goal`, a whole entry; nothing of what `without` names.
+        """Plan a restore to the complete entry `goal` that uses none of the objects in `without`.
 
-        Raises `BookmarkError` if the archive does not lead there, `Corrupt` if it only does by way of `without`.
+        Raises `BookmarkError` if the archive does not lead to `goal`, and `Corrupt` if it does so only
+        through excluded or unreadable objects.
         """
         if goal.history != origin(self.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
@@ -177,7 +197,7 @@ class Archive:
         )
 
     def last_whole(self, steps: Sequence[Step], until_us: int | None = None) -> Entry | None:
-        """The last entry in these steps that is whole, its time at most `until_us`; None if there is none."""
+        """Return the last log chunk in `ranges` that completes an entry no later than `until_us`, or None."""
         for step in reversed(steps):
             contents = self.reader.contents(step.segment)
             first, end = contents.index(step.after), contents.index(step.last)
@@ -193,7 +213,9 @@ class Archive:
         return found
 
     def _best(self, damaged: dict[str, str]) -> Held | None:
-        """What is held by the snapshot whose log reaches farthest; the newest, if all is well."""
+        """Return the archive's state from the snapshot whose log extends furthest, normally the newest
+        snapshot.
+        """
         best: Held | None = None
         problems = dict(damaged)
         reach = (0, 0, False)
@@ -235,7 +257,7 @@ class Archive:
     def _manifests(
         self, bad: Collection[str], problems: dict[str, str], until: Bookmark | None = None
     ) -> Iterator[Manifest]:
-        """The manifests up to that entry that can be read and need nothing of `bad`, the newest first."""
+        """Yield the readable manifests up to the entry `until` that need no `excluded` object, newest first."""
         for name, _ in reversed(self.snapshots()):
             if until and name.reach > (until.epoch, until.sequence, True):
                 continue
@@ -248,7 +270,7 @@ class Archive:
                 yield manifest
 
     def lead(self, start: Bookmark, goal: Bookmark, bad: Collection[str] = ()) -> Chain | None:
-        """The log that leads from the whole entry `start` to `goal`, with nothing of `bad`; None if none does."""
+        """Return a chain from the complete entry `start` to `goal` that avoids `excluded` segments, or None."""
         listed = [name for name, _ in self.segments(start) if str(name) not in bad]
         chain = Segments(listed, self.reader.contents).lead(start, goal)
         if chain is None or not chain.steps:

@@ -1,4 +1,7 @@
-"""Brings a copy's file to what cold storage holds: for one that has nothing, or misses what followers have trimmed."""
+"""Brings a database file up to date from cold storage.
+
+A primary or replica needs this if it has no file, or lacks entries that the followers have compacted.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,20 @@ from raylite.policies.limits import COLD_NEAR_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
-    """The archive, once it is certain that this node sees what the others see; raises what `marker.check` does."""
+    """Open a database's archive after checking that the store belongs to this system.
+
+    Raises as `marker.check`.
+    """
     store = open_store(address)
     marker.upgrade(store, system_id)
     return Archive(store, database_id)
 
 
 def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
-    """A generation at exactly that entry, as `advance`; raises `Unreachable` if it is not kept."""
+    """Like `catch_up`, but stop at exactly `goal`.
+
+    Raise `Unreachable` if the archive does not have that entry.
+    """
     try:
         return _reach(archive, generation, goal)
     except BookmarkError as error:
@@ -33,11 +42,12 @@ def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Gene
 
 
 def advance(archive: Archive, generation: Generation, until: Bookmark | None = None) -> Generation:
-    """A generation at the newest entry that is held, or nearly; `generation` itself if it is there. Blocks.
+    """Return a generation at or near the newest archived entry, or `generation` if it is up to date. Blocks.
 
-    The log is applied to the file that there is, if it leads from there; else the file is restored whole. What is
-    uploaded meanwhile is applied too, until that takes little time. Raises `Unreachable` if more is held than
-    `until`, for then another primary reigns, and what `restore` raises.
+    The log is applied to the existing file if it continues from there. Otherwise the whole file is restored.
+    Entries that are uploaded meanwhile are applied too, until a round takes little time. Raises `Unreachable`
+    if the archive extends past `until`, because another primary has then taken over. Also raises as
+    `restore`.
     """
     while True:
         began = boottime()

@@ -1,9 +1,10 @@
-"""Which segments continue each other from a place on, told by digests.
+"""Finds the chain of log segments that continues a log position, by comparing digests.
 
-Two primaries in a row may both have uploaded a stretch, cut at different places. What they uploaded was confirmed, so
-it is one log; yet a name may lie, or belong to entries that a rebuild has given up. So a chain goes only from a place
-to a segment that has this very place, at its beginning or inside, and where there are several ways the one counts
-that ends at the highest epoch and sequence.
+Two successive primaries may both have uploaded a range of the log, with different segment boundaries. Both
+uploaded only committed entries, so their segments hold the same log. But a segment's name can be wrong, or
+can describe entries that a recovery abandoned. A chain therefore continues only with a segment that contains
+exactly the current position, at its start or inside it. Among several chains, the one that ends at the
+highest epoch and sequence number wins.
 """
 
 from __future__ import annotations
@@ -22,11 +23,14 @@ from raylite.policies.errors import Corrupt
 
 Look = Callable[[SegmentName], Contents]
 _FEW: Final = 64
-"""Pieces of a segment whose places are remembered: those of one large entry all begin and end at its number."""
+"""A segment's positions are cached if it has at most this many log chunks.
+
+The segments of one large entry all start and end at the same sequence number, so each is checked many times.
+"""
 
 
 class Step(msgspec.Struct, frozen=True):
-    """The pieces of a segment behind `after` up to `last`; both are places in it."""
+    """The log chunks of a segment that follow `after`, up to `last`. The segment contains both positions."""
 
     segment: SegmentName
     after: Bookmark
@@ -34,7 +38,7 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Chain(msgspec.Struct, frozen=True):
-    """Steps, each from where the one before ends; the first begins at `start`. reach: of its end."""
+    """Consecutive ranges of log segments, beginning at `start`. `end_key` orders chains by where they end."""
 
     start: Bookmark
     steps: tuple[Step, ...]
@@ -42,14 +46,14 @@ class Chain(msgspec.Struct, frozen=True):
 
     @property
     def end(self) -> Bookmark:
-        """Where it leads."""
+        """The log position at which the chain ends."""
         return self.steps[-1].last if self.steps else self.start
 
 
 class Segments:
-    """Segments of one database's log, to be followed. look: the contents of one, read when names do not tell.
+    """Searches one database's log segments for chains. It calls `read_index` only where names are not enough.
 
-    A segment that `look` finds damaged leads nowhere; `damaged` names it and says why.
+    A segment whose index is corrupt is not used, and `corrupt` maps its name to the reason.
     """
 
     def __init__(self, names: Iterable[SegmentName], look: Look) -> None:
@@ -61,11 +65,11 @@ class Segments:
         self._farthest = list(accumulate((one.reach[:2] for one in self._names), max))
 
     def follow(self, start: Bookmark) -> Chain:
-        """The chain from `start`, a whole entry, that reaches farthest."""
+        """Return the chain from the complete entry `start` that extends furthest."""
         return self._search(start, None)[0]
 
     def lead(self, start: Bookmark, goal: Bookmark) -> Chain | None:
-        """The chain from `start` that ends at the whole entry `goal`; None if there is none."""
+        """Return a chain from `start` that ends at the complete entry `goal`, or None if there is none."""
         if start.digest == goal.digest:
             return Chain(start, (), (goal.epoch, goal.sequence, True))
         if (start.epoch, start.sequence) >= (goal.epoch, goal.sequence):
@@ -74,7 +78,10 @@ class Segments:
         return chain if found else None
 
     def _search(self, start: Bookmark, goal: Bookmark | None) -> tuple[Chain, bool]:
-        """Depth first. A place is looked at once: whatever way leads there, the log up to there is the same."""
+        """Search depth first, and return the best chain and whether it ends at `goal`.
+
+        Each position is visited once, because all chains that lead to a position hold the same log.
+        """
         came: dict[bytes, Step | None] = {start.digest: None}
         best, reach = start, (start.epoch, start.sequence, True)
         waiting = [start]
@@ -91,7 +98,7 @@ class Segments:
         return _walked(start, best, came, reach), False
 
     def _steps(self, position: Bookmark, goal: Bookmark | None) -> list[tuple[Step, Reach]]:
-        """The steps from `position`, none beyond the goal, the farthest last."""
+        """Return the ranges that start at `position` and do not pass `goal`, ordered by their ends."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
         found: list[tuple[Step, Reach]] = []
         for name in self._around(position):
@@ -104,7 +111,9 @@ class Segments:
         return sorted(found, key=lambda one: one[1])
 
     def _around(self, position: Bookmark) -> Iterable[SegmentName]:
-        """Segments that begin at or before `position` and end at or beyond it. Without overlaps, at most two."""
+        """Yield the segments that start at or before `position` and end at or after it: two, unless some
+        overlap.
+        """
         here = (position.epoch, position.sequence)
         at = bisect_right(self._starts, here) - 1
         while at >= 0 and self._farthest[at] >= here:
@@ -113,7 +122,7 @@ class Segments:
             at -= 1
 
     def _inside(self, name: SegmentName, position: Bookmark) -> Iterable[tuple[Bookmark, Reach]]:
-        """Places inside a segment, behind `position`, that other segments begin at."""
+        """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
         first = bisect_left(self._starts, (position.epoch, position.sequence))
         end = bisect_right(self._starts, name.reach[:2])
         starts = {one.after.digest: one.after for one in self._names[first:end]}

@@ -1,7 +1,7 @@
-"""What all objects in cold storage are made of: a checked envelope, and zstd frames of known size.
+"""The building blocks of objects in cold storage: a checksummed envelope, and zstd frames of known size.
 
-An envelope, big-endian: magic (4 bytes), version (1), zeros (3), length of the body (4), BLAKE2b of all that and of the
-body (16), body. The body is MessagePack.
+An envelope is big-endian: magic (4 bytes), version (1), zeros (3), length of the body (4), BLAKE2b of those
+fields and the body (16), and the body in MessagePack.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ _LEVEL: Final = 3
 
 
 def check(data: bytes | memoryview) -> bytes:
-    """The checksum of these bytes that objects in cold storage carry."""
+    """Return the checksum that objects in cold storage use."""
     return blake2b(data, digest_size=CHECK_BYTES).digest()
 
 
 def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
-    """An envelope with that body."""
+    """Encode `body` inside a checksummed envelope."""
     encoded = msgspec.msgpack.encode(body)
     fixed = _FIXED.pack(magic, version, len(encoded))
     return b"".join((fixed, check(fixed + encoded), encoded))
 
 
 def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
-    """How long the envelope is that begins with `head`; raises `Corrupt` if none does."""
+    """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
     if len(head) < ENVELOPE_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
     found, _, length = _FIXED.unpack_from(head)
@@ -55,9 +55,10 @@ def version_of(data: bytes) -> int:
 
 
 def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> tuple[T, int]:
-    """The body of the envelope at the beginning of `data`, and its length.
+    """Decode the envelope at the start of `data`, and return its body and the envelope's size.
 
-    Raises `Corrupt` for any damage, and `UnsupportedVersion` for an intact envelope of a version above `newest`.
+    Raises `Corrupt` for any corruption, and `UnsupportedVersion` for an intact envelope with a version above
+    `newest`.
     """
     size = sealed_bytes(magic, data, where)
     body = data[ENVELOPE_BYTES:size]
@@ -71,7 +72,7 @@ def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = V
 
 
 def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> T:
-    """The body of an envelope that is a whole object."""
+    """Return the body of an object that consists of exactly one envelope."""
     body, size = unseal(magic, data, kind, where, newest)
     if size != len(data):
         raise Corrupt("cold storage", where, f"the object has {len(data)} bytes, expected {size}")
@@ -79,14 +80,14 @@ def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int
 
 
 def pack(data: bytes) -> bytes:
-    """A zstd frame, which tells the size of what is in it."""
+    """Compress `data` into a zstd frame that records the uncompressed size."""
     return zstandard.ZstdCompressor(level=_LEVEL).compress(data)
 
 
 def unpack(frame: bytes, size: int, where: str) -> bytes:
-    """What `pack` was given, `size` bytes; raises `Corrupt` if that is not in the frame.
+    """Decompress a zstd frame. Raise `Corrupt` unless it holds exactly `size` bytes.
 
-    The size that the frame itself claims is compared before memory is taken for it.
+    The size in the frame's header is checked before any memory is allocated.
     """
     try:
         if zstandard.frame_content_size(frame) != size:

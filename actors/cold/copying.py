@@ -1,4 +1,4 @@
-"""Copies of a whole cold storage, and the proof that one gives every database back: backups and what they are for."""
+"""Backups: copies all of cold storage to another store, and verifies that a store can restore a database."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import Corrupt
 
 Watch = Callable[[int, int], None]
-"""Hears how many bytes of how many are there."""
+"""A callback that receives the number of bytes copied so far, and the total."""
 
 
 def copy(source: Store, target: Store, watch: Watch) -> int:
-    """How many bytes it had to copy, so that `target` has all that `source` needs now; neither loses anything.
+    """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
 
-    Cut anywhere, all that `target` gave back before it gives back still, and the next call goes on. Raises
-    `ForeignDirectory` if `target` has another system's objects, and what the stores raise.
+    If the copy is interrupted, `target` can still restore all that it could before, and the next call
+    continues. Raises `ForeignDirectory` if `target` belongs to another system, and the errors of both stores.
     """
     owner = marker.read(source)
     if target.read(marker.NAME) is not None:
         marker.upgrade(target, owner.system_id)
     there = {one.name for one in target.list(names.DATABASES)}
     manifests = [one for one in source.list(names.DATABASES) if names.is_manifest(one.name)]
-    # Listed later, these are all that the manifests need.
+    # This listing comes after that of the manifests, so it includes every object that they need.
     others = [one for one in source.list(names.DATABASES) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in there] for group in (others, manifests)]
     size, done = sum(one.size for group in missing for one in group), 0
@@ -42,20 +42,20 @@ def copy(source: Store, target: Store, watch: Watch) -> int:
     for one in (
         *source.list(marker.SUCCESSORS),
         Object(marker.NAME, 0, 0.0),
-    ):  # without the last it is nobody's
+    ):  # the first marker comes last, because a store without it has no owner
         _copy(source, target, one)
     return done
 
 
 def _copy(source: Store, target: Store, one: Object) -> int:
     data = source.read(one.name)
-    if data is not None:  # else it was swept since, and is not needed
+    if data is not None:  # otherwise retention deleted it after the listing, so it is not needed
         target.put(one.name, data)
     return one.size
 
 
 class Proven(msgspec.Struct, frozen=True):
-    """A database as a store alone gives it back. bookmark, time_us: of its newest entry; problems: in words."""
+    """The result of restoring a database from a store. `bookmark` and `time_us` describe its newest entry."""
 
     database_id: str
     bookmark: str = ""
@@ -65,7 +65,10 @@ class Proven(msgspec.Struct, frozen=True):
 
 
 def prove(store: Store, database_id: str, folder: Path) -> Proven:
-    """Makes the newest state of a database in `folder`, and has SQLite read it whole. Raises what the store raises."""
+    """Restore a database's newest state into `folder` and run SQLite's integrity check.
+
+    Raises the store's errors.
+    """
     archive, path = Archive(store, database_id), folder / database_id
     try:
         held = archive.held()

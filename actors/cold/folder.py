@@ -1,11 +1,11 @@
-"""The store port over a local folder.
+"""A `Store` in a local folder.
 
-It uses system calls and not `obstore`, whose threads do not survive a fork.
-A child process would hang in its first call.
+It uses system calls instead of `obstore`, whose threads do not survive a fork: a child process would hang in
+its first call.
 
-An object gets its name by a hard link, which is create-only, when its bytes are synced already; then its folder is
-synced. So a name that exists after a power failure has all its bytes. What was in the making lies in `tmp/`, which
-no listing of objects shows.
+An object is written under `tmp/`, which no listing of objects includes, and fsynced. It then gets its name by
+a hard link, which never overwrites, and its folder is fsynced. An object that exists after a power failure is
+therefore complete.
 """
 
 from __future__ import annotations
@@ -32,31 +32,35 @@ T = TypeVar("T")
 
 TEMPORARY: Final = "tmp"
 _MAX_DURABLE_FOLDERS: Final = 4096
-"""Folders that are remembered as synced. Forgetting one costs another sync."""
+"""Limit on the folders that are remembered as fsynced. Forgetting one costs another fsync."""
 _MARKER_BYTES: Final = 4096
-"""More than the size of any marker."""
+"""An upper bound on the size of a marker object."""
 _PAGE_OBJECTS: Final = 1000
-"""The part of a listing that must arrive within one deadline."""
+"""The number of objects that a listing must return within one deadline."""
 
 
 class FolderSyncs:
-    """The syncs of a folder store: a port, so that a test can count and fail them. Raise OSError."""
+    """The fsync calls of a folder store, which a test can replace to count or fail them.
+
+    They raise OSError.
+    """
 
     def file(self, path: Path) -> None:
-        """The file's bytes are durable on return."""
+        """Make a file's contents durable."""
         _sync(path, os.O_RDONLY)
 
     def folder(self, path: Path) -> None:
-        """The names in that folder are durable on return."""
+        """Make a folder's entries durable."""
         _sync(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
 class FolderStore(TimedStore):
-    """See `Store`. The folder is made if there is none.
+    """A `Store` in a local folder, which is created if necessary.
 
-    A name that a failed sync of its folder leaves in doubt is taken back, so that nobody builds on it. Once a system's
-    marker was seen, nothing is believed of a folder without it, nor written there: when a disk is unmounted its folder
-    is an empty one, in which all would seem to be lost.
+    If the fsync of a folder fails, the new object is removed again, so that nothing depends on an object that
+    may not be durable. Once the store has seen a system's marker, it refuses to read or write a folder
+    without that marker. The mount point of an unmounted disk is an empty folder, in which all data would
+    appear to be lost.
     """
 
     def __init__(
@@ -175,7 +179,7 @@ class FolderStore(TimedStore):
         _discard(temporary)
 
     def _make_folder(self, folder: Path) -> None:
-        """The folder and those above it, up to the store's, exist durably."""
+        """Create a folder and its parents inside the store, and make them durable."""
         if folder in self._durable or folder == self._path:
             return
         self._make_folder(folder.parent)
@@ -187,7 +191,7 @@ class FolderStore(TimedStore):
             self._durable.add(folder)
 
     def _clean(self) -> None:
-        """Removes what was in the making so long ago that nobody makes it any more."""
+        """Remove temporary files that are so old that their writer must have died."""
         folder = self._path / TEMPORARY
         if not folder.is_dir():
             return
@@ -224,9 +228,10 @@ def _sync(path: Path, flags: int) -> None:
 
 
 def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
-    """The store at a folder's absolute path, or at an `s3://`, `gs://` or `az://` URL.
+    """Open the store at a folder's absolute path, or at an `s3://`, `gs://` or `az://` URL.
 
-    Raises `ParameterError` for any other address, `NotAllowed` or `Unreachable` if a folder cannot be made.
+    Raises `ParameterError` for any other address, and `NotAllowed` or `Unreachable` if the folder cannot be
+    created.
     """
     scheme, separator, _ = address.partition("://")
     if separator and scheme in OPENERS:

@@ -1,9 +1,9 @@
-"""Forks: a new database that begins as another was at some entry, without a copy of what cold storage has.
+"""Forks: a new database starts from a past state of its parent, without copying any object.
 
-A fork's first manifest names the parent's chunks and segments. Before it is written the fork puts a *pin* into every
-database whose objects it will need, and then looks whether what it builds on is still there. Retention deletes
-manifests first, then looks for pins, then deletes what nothing names. So either retention sees the pin, or the fork
-sees that it came too late.
+A fork's first manifest lists the parent's snapshot chunks and log segments. Before writing it, the fork puts
+a *pin* into every database whose objects it needs, and then checks that its source snapshot still exists.
+Retention first deletes manifests, then lists pins, and then deletes the objects that no manifest lists. So
+either retention sees the pin, or the fork sees that its source was deleted.
 """
 
 from __future__ import annotations
@@ -26,26 +26,28 @@ _PIN: Final = b"RLCP"
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
-    """What a pin says, for people: the fork, and the parent's entry that it begins with."""
+    """The content of a pin object, for operators only: the fork's id and the parent's bookmark."""
 
     fork_id: str
     parent: str
 
 
 def fork_base(fork_id: str, parent: Bookmark) -> Bookmark:
-    """The place that a fork's log begins behind: epoch 0, sequence 1, a digest that names the parent's entry.
+    """Return the position after which a fork's log starts: epoch 0, sequence 1, and a digest of the parent's
+    bookmark.
 
-    It is not the origin, so a copy that was built from the empty image does not pass for one of the fork.
+    It differs from the origin, so that a file that was built from the empty database is never mistaken for
+    the fork's.
     """
     start = origin(fork_id)
     return Bookmark(0, 1, start.history, extend(start.digest, str(parent).encode()))
 
 
 def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], float]) -> Manifest:
-    """The manifest that database `fork_id` begins with: the archive's database as it was at `goal`. Held.
+    """Archive and return the first manifest of `fork_id`, which is the archive's database as of `goal`.
 
-    Time and size do not depend on the database's: nothing is copied. The same call again gives the same manifest.
-    Raises `BookmarkError` if the archive does not lead to `goal`, or not any more when all was ready.
+    Nothing is copied, so the cost does not depend on the size of the database. The call is idempotent. Raises
+    `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
     """
     end = clock() + COLD_RUN_SECONDS
     plan = archive.plan(goal)
@@ -73,7 +75,8 @@ def _manifest(archive: Archive, plan: Plan, fork_id: str) -> Manifest:
     after = plan.chain.start
     for step in steps:
         part.append(str(step.segment))
-        # A tail has all but its last segment whole: of one before a rebuild the end is lost, and another goes on.
+        # A tail uses every segment but its last in full. A recovery can abandon the end of a segment, so a
+        # new tail starts after such a segment.
         if step is steps[-1] or step.last != step.segment.last:
             tails.append(Tail(after, step.last, tuple(part), sum(sizes.get(name, 0) for name in part)))
             after, part = step.last, []
@@ -82,7 +85,7 @@ def _manifest(archive: Archive, plan: Plan, fork_id: str) -> Manifest:
 
 
 def _database_pages(archive: Archive, plan: Plan) -> int:
-    """The size of the database at the goal: that of the newest entry with pages."""
+    """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
     for step in reversed(plan.chain.steps):
         contents = archive.reader.contents(step.segment)
         first, end = contents.index(step.after), contents.index(step.last)
@@ -93,7 +96,7 @@ def _database_pages(archive: Archive, plan: Plan) -> int:
 
 
 def _check_still_there(archive: Archive, plan: Plan) -> None:
-    """Looks again at what the pins are to keep, now that they are there."""
+    """Raise `BookmarkError` if retention deleted the source snapshot before the pins were written."""
     try:
         read_manifest(archive.store, plan.manifest.state.name)
     except Corrupt as error:

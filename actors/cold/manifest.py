@@ -1,8 +1,8 @@
-"""The manifest of a snapshot: which objects make a database at one place of its log.
+"""A snapshot's manifest, which lists the objects that make up a database at one log position.
 
-Pages come from chunks, of this database's own runs or of others' (a fork begins with its parent's). Over them go
-`tails`: stretches of other databases' logs, so that a fork copies neither chunks nor segments. The manifest is written
-last, when all that it names is there and was read back.
+The pages come from snapshot chunks, which belong to this database or, for a fork, to its ancestors. *Tails*,
+which are ranges of the ancestors' logs, are applied on top, so a fork copies neither snapshot chunks nor log
+segments. A manifest is written last, after every object that it lists has been read back.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ MAGIC: Final = b"RLCM"
 
 
 class State(msgspec.Struct, frozen=True, array_like=True):
-    """A database at a whole entry, but for its pages.
+    """All of a database's state at a complete log entry, except for its pages.
 
-    time_us: the time in that entry; database_pages: its size; epochs: (epoch, sequence of its first entry),
-    ascending; members: the newest in the log, None before the first; keys: of writes, see
-    `Keys`, empty: all up to here are forgotten.
+    Attributes:
+        time_us: The entry's timestamp.
+        database_pages: The size of the database.
+        epochs: Ascending pairs of an epoch and the sequence number of its first entry.
+        members: The newest membership in the log, or None if the log has none yet.
+        keys: The encoded table of idempotency keys. If it is empty, all keys up to this entry are forgotten.
     """
 
     database_id: str
@@ -41,12 +44,15 @@ class State(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def name(self) -> SnapshotName:
-        """The name of a snapshot of this state."""
+        """The object name of this state's manifest."""
         return SnapshotName(self.database_id, self.bookmark, self.time_us)
 
 
 class ChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where `pages` pages are, one behind the other. size: bytes of the object."""
+    """A manifest's reference to a snapshot chunk of `pages` consecutive pages.
+
+    `size` is the object's size in bytes.
+    """
 
     database_id: str
     run: str
@@ -56,14 +62,16 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def name(self) -> ChunkName:
-        """Its object."""
+        """The object name of the snapshot chunk."""
         return ChunkName(self.database_id, self.run, self.digest)
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
-    """A stretch of a database's log, from the whole entry `after` to the whole entry `last`.
+    """A range of an ancestor's log in a fork's manifest, from the complete entry `after` to the complete
+    entry `last`.
 
-    segments: names of objects that hold it, each going on from the one before (they may overlap); size: their bytes.
+    `segments` names the consecutive, possibly overlapping, log segments that hold it. `size` is their total
+    in bytes.
     """
 
     after: Bookmark
@@ -73,48 +81,50 @@ class Tail(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot: the chunks' pages in order, then the tails' entries in order, are the pages of `state`."""
+    """Describes a snapshot: concatenating the snapshot chunks and then applying the tails gives the pages of
+    `state`.
+    """
 
     state: State
     chunks: tuple[ChunkRef, ...]
     tails: tuple[Tail, ...] = ()
     made_from: str = ""
-    """What it was made from, for people: the bookmark of its parent if it is a fork."""
+    """The parent's bookmark if this is a fork's first snapshot, for operators only."""
 
     @property
     def reach(self) -> Reach:
-        """How far it reaches in its log."""
+        """The sort key of the snapshot's log position."""
         return self.state.bookmark.epoch, self.state.bookmark.sequence, True
 
     @property
     def chunk_bytes(self) -> int:
-        """Bytes of all chunks, as they are stored."""
+        """The stored size of all snapshot chunks."""
         return sum(one.size for one in self.chunks)
 
     @property
     def tail_bytes(self) -> int:
-        """Bytes of all segments in the tails, as they are stored."""
+        """The stored size of all log segments in the tails."""
         return sum(one.size for one in self.tails)
 
     @property
     def objects(self) -> set[str]:
-        """The names of all objects that it needs."""
+        """The names of all objects that the snapshot needs."""
         names = {str(one.name) for one in self.chunks}
         return names.union(*(one.segments for one in self.tails))
 
     @property
     def owners(self) -> set[str]:
-        """The ids of all other databases whose objects it needs."""
+        """The ids of the other databases whose objects the snapshot needs."""
         found = {one.database_id for one in self.chunks}
         found.update(SegmentName.parse(name).database_id for one in self.tails for name in one.segments)
         return found - {self.state.database_id}
 
     def encode(self) -> bytes:
-        """The manifest as an object."""
+        """Return the bytes of the manifest's object."""
         return seal(MAGIC, self)
 
     def validate(self, where: str) -> None:
-        """Raises `Corrupt` unless it can be the manifest of that name."""
+        """Raise `Corrupt` unless the manifest is consistent and matches the object name `where`."""
         state = self.state
         if not is_id(state.database_id) or str(state.name) != where:
             raise Corrupt(
@@ -141,7 +151,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
                 "cold storage", where, f"the snapshot's chunks do not add up to {state.database_pages} pages"
             )
         try:
-            _ = self.objects, self.owners  # what cannot be the name of an object shows here
+            _ = self.objects, self.owners  # both raise for an invalid object name
         except ParameterError as error:
             raise Corrupt(
                 "cold storage", where, f"the snapshot's metadata is invalid: {error.summary}"
@@ -149,16 +159,17 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 def read_manifest(store: Store, name: SnapshotName) -> Manifest:
-    """The manifest of that name; raises `Corrupt` if it is gone, damaged, or another's."""
+    """Read and validate a manifest. Raise `Corrupt` if it is missing, corrupt or does not match its name."""
     manifest = unseal_all(MAGIC, fetch_small(store, str(name)), Manifest, str(name))
     manifest.validate(str(name))
     return manifest
 
 
 def write_manifest(store: Store, manifest: Manifest) -> Manifest:
-    """The manifest that is held under that name, read back: this one, or an earlier one of the same place.
+    """Write a manifest and return the stored one, which is an earlier manifest if that position already had
+    one.
 
-    Everything that it names was read back before. Raises `Corrupt` if what is there is damaged.
+    Every object that it lists must have been read back. Raises `Corrupt` if the stored manifest is corrupt.
     """
     store.put(str(manifest.state.name), manifest.encode())
     return read_manifest(store, manifest.state.name)

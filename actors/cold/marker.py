@@ -1,11 +1,14 @@
-"""Whose an object store is: a marker that the first node of a system leaves and every node looks for.
+"""The marker object, which records the system that owns a store. The first node writes it, and every node
+checks it.
 
-A folder that only one node sees is no cold storage, and an empty folder where a disk is not mounted is no empty
-archive. A node that does not find its system's marker uses nothing of the store. A system that was rebuilt from a store
-is a new one, and leaves a marker behind the older ones: the last one counts.
+A folder that only one node sees is not cold storage, and the mount point of an unmounted disk is not an empty
+archive. A node therefore uses a store only if it finds its own system's marker there. A system that is
+recovered from a store has a new id, and appends a marker after the older ones. The last marker is the current
+one.
 
-The version of that marker's envelope is the format of the whole store. Objects never change, so an upgrade appends a
-marker with the same owner and the new version. Every release refuses a marker whose version it does not know.
+The version of the current marker's envelope is the format of the whole store. Objects never change, so an
+upgrade appends a marker with the same owner and the new version. Every release refuses a marker whose version
+it does not know.
 """
 
 from __future__ import annotations
@@ -26,14 +29,17 @@ _MAGIC: Final = b"RLCY"
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True):
-    """Whose a store is. registry_id: of the database that has the catalogue, "" if that is not known."""
+    """Identifies a store's owner.
+
+    `registry_id` is the id of the catalogue's database, or "" if it is unknown.
+    """
 
     system_id: str
     registry_id: str = ""
 
 
 class _Newest(msgspec.Struct, frozen=True):
-    """The marker that counts, the store's format version, and the name that the next marker gets."""
+    """The current marker, the store's format version, and the object name for the next marker."""
 
     marker: Marker
     version: int
@@ -41,9 +47,10 @@ class _Newest(msgspec.Struct, frozen=True):
 
 
 def claim(store: Store, marker: Marker) -> None:
-    """Makes the store this system's if it is nobody's; once for a system, when cold storage is switched on.
+    """Make this system the owner of a store that has none. A system does this once, when cold storage is
+    enabled.
 
-    Raises `ForeignDirectory` if it is another's, and what the store raises.
+    Raises `ForeignDirectory` if another system owns the store, and the store's errors.
     """
     owner(store)  # refuses an unknown format before anything is written
     store.put(NAME, _sealed(marker))
@@ -51,9 +58,10 @@ def claim(store: Store, marker: Marker) -> None:
 
 
 def succeed(store: Store, marker: Marker, predecessor: str) -> None:
-    """Makes the store of the system `predecessor` this one's, from which that was rebuilt; the same at each call.
+    """Transfer a store from `predecessor` to the system that was recovered from it. The call is idempotent.
 
-    One system at most comes after another. Raises `ForeignDirectory` if it is a third one's, else as `check`.
+    A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and
+    otherwise as `check`.
     """
     found = _required(store)
     if found.marker.system_id == predecessor:
@@ -62,9 +70,10 @@ def succeed(store: Store, marker: Marker, predecessor: str) -> None:
 
 
 def check(store: Store, system_id: str) -> None:
-    """Returns if this node sees this system's store.
+    """Check that the store, as this node sees it, belongs to the system.
 
-    Raises `Unreachable` if there is no marker, `ForeignDirectory` if it is another's, and as `owner`.
+    Raises `Unreachable` if there is no marker, `ForeignDirectory` if another system owns the store, and as
+    `owner`.
     """
     _owned(store, system_id)
 
@@ -75,20 +84,20 @@ def upgrade(store: Store, system_id: str) -> None:
     if found.version < DATA_FORMAT:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
             store.put(found.next_name, _sealed(found.marker))
-        check(store, system_id)  # a rebuilt system may have taken that name first
+        check(store, system_id)  # a recovered system may have taken that name first
 
 
 def owner(store: Store) -> Marker | None:
-    """Whose the store is now, None if it is nobody's.
+    """Return the store's current marker, or None if the store has no owner.
 
-    Raises `Corrupt` if its marker is damaged, and `UnsupportedVersion` if the store has an unknown format.
+    Raises `Corrupt` if the marker is corrupt, and `UnsupportedVersion` if the store has an unknown format.
     """
     found = _newest(store)
     return None if found is None else found.marker
 
 
 def read(store: Store) -> Marker:
-    """As `owner`; raises `Unreachable` if there is no marker."""
+    """Return the store's current marker as `owner` does, but raise `Unreachable` if there is none."""
     return _required(store).marker
 
 

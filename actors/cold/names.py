@@ -1,6 +1,7 @@
-"""Names of objects in cold storage; their text order is the order of history. Layout: docs/internals/formats.md.
+"""The names of objects in cold storage, which sort in log order. See docs/internals/formats.md for the
+layout.
 
-A name says what an object should be; what it is says the object, which is checked against its name.
+A name only claims what an object holds. Readers check the object's content against its name.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 
 Reach = tuple[int, int, bool]
-"""How far a place is along a log: epoch, sequence, whether the entry is whole there."""
+"""Orders log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
 
 CHUNK_DIGEST_BYTES: Final = 32
 DATABASES: Final = "databases"
@@ -26,77 +27,83 @@ _ENDS: Final = {"whole": True, "part": False}
 
 
 def is_id(text: str) -> bool:
-    """Whether this can be the id of a database in cold storage: a part of a name, and no more."""
+    """Return whether `text` is a database id that is safe as one component of an object name."""
     return _ID.fullmatch(text) is not None
 
 
 def folder(database_id: str) -> str:
-    """The folder of a database's archive; raises `ParameterError` if the id cannot be a part of a name."""
+    """Return the folder of a database's archive.
+
+    Raise `ParameterError` if the id is not valid in an object name.
+    """
     if not is_id(database_id):
         raise ParameterError(f"{database_id[:200]!r} is not a valid database id for cold storage")
     return f"{DATABASES}/{database_id}"
 
 
 def log_folder(database_id: str) -> str:
-    """Where the segments of a database's log are."""
+    """Return the folder of a database's log segments."""
     return f"{folder(database_id)}/log"
 
 
 def rescue_folder(database_id: str) -> str:
-    """Where segments wait that a rebuild found with followers; see `cold.rebuild`."""
+    """Return the staging folder for log segments that a recovery found on followers. See `RescueStore`."""
     return f"{folder(database_id)}/rescued"
 
 
 def snapshot_folder(database_id: str) -> str:
-    """Where the manifests of a database's snapshots are."""
+    """Return the folder of a database's snapshot manifests."""
     return f"{folder(database_id)}/snapshots"
 
 
 def is_manifest(name: str) -> bool:
-    """Whether an object's name says that it is a snapshot's manifest, which names others."""
+    """Return whether an object name is that of a snapshot's manifest."""
     return name.split("/")[2:3] == ["snapshots"]
 
 
 def chunk_folder(database_id: str) -> str:
-    """Where the chunks are that a database's own snapshots wrote."""
+    """Return the folder of the snapshot chunks that a database has uploaded itself."""
     return f"{folder(database_id)}/chunks"
 
 
 def pin_folder(database_id: str) -> str:
-    """Where the pins of forks are that refer to a database's objects."""
+    """Return the folder of the pins with which forks protect a database's objects."""
     return f"{folder(database_id)}/forks"
 
 
 def pin_name(database_id: str, fork_id: str) -> str:
-    """The pin by which a fork keeps objects of another database."""
+    """Return the name of the pin with which a fork protects the objects of the database `database_id`."""
     folder(fork_id)
     return f"{pin_folder(database_id)}/{fork_id}"
 
 
 def pinned(pin: str) -> str:
-    """The id of the fork whose pin has this name."""
+    """Return the id of the fork that wrote the pin with this object name."""
     return pin.rpartition("/")[2]
 
 
 def time_name(seconds: float) -> str:
-    """The note that it was this time, seconds since 1970."""
+    """Return the name of the empty object that records a time, in seconds since 1970."""
     return f"{TIMES}/{int(seconds):016x}"
 
 
 def noted(name: str) -> float:
-    """The time in the name of such a note; raises `Corrupt`."""
+    """Return the time that `time_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
     return float(_time(name.rpartition("/")[2], name))
 
 
 def from_sequence(position: Bookmark) -> str:
-    """A text that comes before all names of what ends at that entry or later, and after all names before it."""
+    """Return a string that sorts just before the names of all objects that end at or after the position's
+    entry.
+    """
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
 
 class SegmentName(msgspec.Struct, frozen=True):
-    """A segment: the pieces behind `after` up to `last`.
+    """The object name of a log segment, which holds the log chunks that follow `after`, up to `last`.
 
-    last_us: the time in its last piece; whole: that piece completes its entry.
+    `last_us` is the timestamp of the last log chunk, and `ends_entry` says whether that chunk completes its
+    entry.
     """
 
     database_id: str
@@ -111,12 +118,12 @@ class SegmentName(msgspec.Struct, frozen=True):
 
     @property
     def reach(self) -> Reach:
-        """How far it reaches."""
+        """The sort key of the segment's last log position."""
         return self.last.epoch, self.last.sequence, self.whole
 
     @classmethod
     def parse(cls, name: str) -> SegmentName:
-        """The segment of that name; raises `Corrupt` if it is none."""
+        """Parse the object name of a log segment. Raise `Corrupt` if it is invalid."""
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS:
@@ -130,7 +137,10 @@ class SegmentName(msgspec.Struct, frozen=True):
 
 
 class SnapshotName(msgspec.Struct, frozen=True):
-    """The manifest of a snapshot at a whole entry. time_us: the time in that entry."""
+    """The object name of a snapshot's manifest.
+
+    `time_us` is the timestamp of the complete entry `bookmark`.
+    """
 
     database_id: str
     bookmark: Bookmark
@@ -141,12 +151,12 @@ class SnapshotName(msgspec.Struct, frozen=True):
 
     @property
     def reach(self) -> Reach:
-        """How far it reaches."""
+        """The sort key of the snapshot's log position."""
         return self.bookmark.epoch, self.bookmark.sequence, True
 
     @classmethod
     def parse(cls, name: str) -> SnapshotName:
-        """The snapshot of that name; raises `Corrupt` if it is none."""
+        """Parse the object name of a manifest. Raise `Corrupt` if it is invalid."""
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
@@ -155,7 +165,9 @@ class SnapshotName(msgspec.Struct, frozen=True):
 
 
 class ChunkName(msgspec.Struct, frozen=True):
-    """A chunk of pages. run: 16 hexadecimal digits of the one run that made it; digest: of the pages."""
+    """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and the digest of the
+    pages.
+    """
 
     database_id: str
     run: str

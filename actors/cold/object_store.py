@@ -1,6 +1,7 @@
-"""The store port over `obstore`: S3, Google Cloud Storage and Azure by URL, each with its usual environment.
+"""A `Store` on S3, Google Cloud Storage or Azure, through `obstore` and the provider's usual environment
+variables.
 
-A call ends by its deadline, also if what it calls hangs, as a network file system can.
+Every call returns by its deadline, even if the underlying request hangs, as it can on a network file system.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from raylite.policies.limits import (
     COLD_LEFTOVER_SECONDS,
 )
 
-if TYPE_CHECKING:  # names that obstore has for checkers only
+if TYPE_CHECKING:  # obstore defines these names only for type checkers
     from obstore.store import ClientConfig, RetryConfig
     from obstore.store import ObjectStore as Backend
 import threading
@@ -75,7 +76,7 @@ class TimedStore(Store):
         return self._address
 
     def now(self) -> float:
-        """See `Store.now`: the time that the store gives to a new object, which is deleted again."""
+        """See `Store.now`. This writes a probe object, reads its modification time, and deletes it."""
         name = f"{_CLOCK}/{token_hex(8)}"
         self.put(name, b"raylite")
         probes = self.list(_CLOCK)
@@ -96,13 +97,16 @@ class TimedStore(Store):
             BaseError,
             OSError,
             ValueError,
-            NotImplementedError,  # a store cannot do it
+            NotImplementedError,  # the provider lacks the operation
         ) as error:
             raise translated(self._address, error) from error
 
 
 class ObjectStore(TimedStore):
-    """See `Store`. seconds: deadline of one call, the client's own retries included."""
+    """A `Store` on an `obstore` backend.
+
+    `seconds` is the deadline of one call, including the client's retries.
+    """
 
     def __init__(self, address: str, backend: Backend, seconds: float = COLD_CALL_SECONDS) -> None:
         super().__init__(address, seconds)
@@ -158,7 +162,8 @@ class ObjectStore(TimedStore):
                     raise
                 return None
             except BaseError:
-                # Stores refuse a range that begins at or behind the end, where there is just nothing to read.
+                # Providers reject a range that starts at or after the object's end, which is just an empty
+                # read.
                 if obstore.head(self._backend, name)["size"] <= first:
                     return b""
                 raise
@@ -172,7 +177,7 @@ class ObjectStore(TimedStore):
         pages = iter(
             obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=_PAGE_OBJECTS)
         )
-        while page := self._run(lambda: next(pages, None)):  # there may be thousands: each has its own time
+        while page := self._run(lambda: next(pages, None)):  # each page has its own deadline
             found += [Object(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
             if len(page) < _PAGE_OBJECTS:  # only the last page is shorter
                 break
@@ -192,7 +197,7 @@ class ObjectStore(TimedStore):
 
 
 def translated(address: str, error: Exception) -> Error:
-    """What an error of `obstore` or of the system means to whoever uses cold storage."""
+    """Convert an error of `obstore` or of the operating system into the matching raylite error."""
     said = _SAID.search(str(error))
     text = f"{said[1]}: {said[2]}" if said else _first_line(error, address)
     found = _OS_ERROR.search(text)
@@ -209,11 +214,12 @@ def translated(address: str, error: Exception) -> Error:
 
 @functools.lru_cache(maxsize=16)
 def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
-    """The store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
+    """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a
+    request.
 
-    Credentials, regions and endpoints come from the environment, and for S3 from the AWS profile. Nothing is
-    asked of the store yet; raises `ParameterError` if the address or the environment is not complete. All of a
-    process share one client for an address, with its connections: a new one takes 16 ms to read certificates.
+    Credentials, regions and endpoints come from the environment, and for S3 also from the AWS profile. Raises
+    `ParameterError` if the address or the environment is incomplete. A process shares one client and its
+    connections for each address, because a new client takes 16 ms to read certificates.
     """
     profile = aws_profile.store_options() if address.startswith("s3://") else {}
     allow_http = _plain_http() or profile.get("endpoint", "").startswith("http://")
@@ -230,7 +236,7 @@ def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore
 
 
 OPENERS: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(("s3", "gs", "az"), open_remote)
-"""Who opens the store at a URL, by its scheme; a simulation has one more."""
+"""The function that opens a store, for each URL scheme. The simulator adds a scheme of its own."""
 
 
 def _first_line(error: Exception, address: str) -> str:
@@ -238,7 +244,7 @@ def _first_line(error: Exception, address: str) -> str:
 
 
 def _plain_http() -> bool:
-    """Whether the environment names an endpoint without TLS, as local S3 servers have."""
+    """Return whether the environment allows or names an endpoint without TLS, as local S3 servers need."""
     names = (*aws_profile.ENDPOINT_VARIABLES, "AZURE_STORAGE_ENDPOINT")
     asked = ("AWS_ALLOW_HTTP", "AZURE_ALLOW_HTTP")
     return any(os.environ.get(name, "").startswith("http://") for name in names) or any(
@@ -247,9 +253,9 @@ def _plain_http() -> bool:
 
 
 class Calls:
-    """Runs each call on a pooled thread, which is left behind if it does not come back.
+    """Runs each call on a pooled thread, and abandons the thread if the call misses its deadline.
 
-    A bounded number of threads may be left behind; beyond it no call is made before one of them ends.
+    While `max_hanging` abandoned calls are still running, new calls are rejected.
     """
 
     def __init__(self, what: str, bound: int = COLD_HANGING_CALLS) -> None:
@@ -258,7 +264,10 @@ class Calls:
         self._hanging = 0
 
     def run(self, call: Callable[[], T], seconds: float) -> T:
-        """What `call` returns or raises; raises `Unreachable` if that takes longer than `seconds`."""
+        """Return the result of `call`, or raise its error.
+
+        Raise `Unreachable` if it takes longer than `seconds`.
+        """
         with self._lock:
             if self._hanging >= self._bound:
                 raise Unreachable(
@@ -270,7 +279,7 @@ class Calls:
         return running.result()
 
     def _left(self, running: Running[T]) -> bool:
-        """Notes a call that is past its deadline, unless it has just ended."""
+        """Count a call that missed its deadline as hanging. Return False if it has just finished."""
         with self._lock:
             if running.done.is_set():
                 return False
@@ -312,12 +321,12 @@ class Running(Generic[T]):
         start(self._run)
 
     def wait(self) -> T:
-        """What comes back, however long that takes."""
+        """Wait for the call without a deadline, and return its result or raise its error."""
         self.done.wait()
         return self.result()
 
     def result(self) -> T:
-        """What came back; only once `done` is set."""
+        """Return the call's result or raise its error. `done` must be set."""
         if self._error is not None:
             raise self._error
         return self._found[0]

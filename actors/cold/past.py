@@ -1,4 +1,6 @@
-"""Databases as they once were: files in a node's cache, built from cold storage to be read, or to be compared."""
+"""Past states of databases, restored from cold storage: a node's cache for time travel, and the restore
+check.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +29,14 @@ from raylite.policies.status import Verified
 _SUFFIX: Final = ".database"
 _MAKING: Final = ".making"
 _IN_USE_SECONDS: Final = 60.0
-"""Who was given a file has opened it by then."""
+"""A caller opens a cached file within this time after requesting it."""
 
 
 class Past:
-    """One directory of such files. Any number of processes may share it. clock: seconds since 1970, of this machine.
+    """A directory of restored database files, which processes can share. `clock` returns seconds since 1970.
 
-    A file is a whole database that never changes: open it read-only and as immutable. It may be removed at any time
-    once another one is asked for; who has it open can go on.
+    A cached file is a complete database that never changes, so open it read-only and as immutable. Any later
+    request can evict it, but a process that has it open can keep reading.
     """
 
     def __init__(
@@ -44,7 +46,10 @@ class Past:
         files.make_directory(directory)
 
     def file(self, archive: Archive, goal: Bookmark) -> Path:
-        """The file of the archive's database at `goal`, built if need be; raises what `restore` raises."""
+        """Return the path of the database's file as of `goal`, and restore it if necessary.
+
+        Raises as `restore`.
+        """
         if goal.history != origin(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._directory / f"{archive.database_id}.{goal}{_SUFFIX}"
@@ -52,7 +57,7 @@ class Past:
             try:
                 self._build(archive, goal, path)
             except StorageFull:
-                if not self._evict(path, 0, _IN_USE_SECONDS):  # the others took no room
+                if not self._evict(path, 0, _IN_USE_SECONDS):  # no other file could be evicted to free space
                     raise
                 self._build(archive, goal, path)
             self._evict(path, self._limit)
@@ -79,9 +84,11 @@ class Past:
             self._files.unlink(path)
 
     def _evict(self, kept: Path, limit: int, idle_seconds: float = 0.0) -> bool:
-        """Removes files that were not used for longest until the rest is no larger, and what was left half made.
+        """Remove abandoned partial files, and the least recently used files until the cache fits in `limit`
+        bytes.
 
-        idle_seconds: those that were asked for since stay. Returns whether it removed such a file.
+        `kept` and the files that were requested within `idle_seconds` stay. Returns whether a cached file was
+        removed.
         """
         found: list[tuple[float, Path, int]] = []
         for path in self._directory.iterdir():
@@ -102,7 +109,7 @@ class Past:
 
 
 def forget(directory: Path, database_id: str) -> None:
-    """Removes what such a directory has of a database that is deleted. Blocks."""
+    """Remove a deleted database's files from the cache in `directory`. Blocks."""
     for path in directory.glob(f"{database_id}.*"):
         path.unlink(missing_ok=True)
 
@@ -120,7 +127,10 @@ _COPYING_CHANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 
 
 def copied(snapshot: Snapshot, folder: Path) -> Path:
-    """The file, in `folder`, that is this state of the live database from here on; the snapshot is closed. Blocks."""
+    """Copy a read snapshot of the live database into `folder`, close the snapshot, and return the path.
+
+    Blocks.
+    """
     try:
         with full_as_error(folder):
             folder.mkdir(parents=True)
@@ -131,9 +141,10 @@ def copied(snapshot: Snapshot, folder: Path) -> Path:
 
 
 def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
-    """What `live`, the database as it was at `goal`, is against a restore; or that SQLite finds `live` damaged. Blocks.
+    """Compare `live`, a copy of the database as of `goal`, with a restore from cold storage. Blocks.
 
-    A second file as large is made beside it. Raises `StorageFull`, and what the store raises if it is away.
+    Returns `Corrupt` if SQLite finds `live` itself corrupt. The restore creates a second file of the same
+    size beside `live`. Raises `StorageFull`, and the store's errors if it is unavailable.
     """
     restored = live.with_name("restored")
     try:

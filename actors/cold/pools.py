@@ -22,7 +22,7 @@ _QUERIES: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE: Final = DaemonExecutor(4, "cold-maintenance")
 _DRILLS: Final = DaemonExecutor(2, "cold-drill")
 _TURN_SECONDS: Final = 3600.0
-"""A drill that takes longer continues, but no longer delays the drills of other databases."""
+"""A restore check that takes longer than this continues, but no longer delays those of other databases."""
 
 
 def uploads() -> Lane:
@@ -31,7 +31,7 @@ def uploads() -> Lane:
 
 
 def restores() -> Lane:
-    """Return a lane for the downloads of one starting copy."""
+    """Return a lane for the downloads of one starting primary or replica."""
     return Lane(_RESTORES)
 
 
@@ -46,13 +46,16 @@ def queries() -> Lane:
 
 
 def maintenance() -> Lane:
-    """Return a lane for one database's snapshots and sweeps."""
+    """Return a lane for one database's snapshots and retention."""
     return Lane(_MAINTENANCE)
 
 
 @contextlib.asynccontextmanager
 async def drill_turn() -> AsyncGenerator[None]:
-    """Wait until this process may run another drill. A parked thread holds the turn, for any event loop."""
+    """Wait until this process may run another restore check.
+
+    A parked thread holds the turn, for any event loop.
+    """
     loop, granted, over = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
 
     def hold() -> None:

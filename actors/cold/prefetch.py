@@ -14,13 +14,14 @@ from raylite.policies.system import Settings
 
 
 async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
-    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold storage.
+    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold
+    storage.
 
     The file is only a cache: the primary that finds it checks it against the followers' log.
 
     Raises:
         Unreachable: Another process uses the directory, or cold storage does not respond.
-        StorageFull: The disk has no room for the database.
+        StorageFull: The disk has too little free space for the database.
     """
     if not settings.cold:
         return

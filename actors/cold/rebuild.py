@@ -1,12 +1,14 @@
-"""How a database goes on when nothing is left of it but its archive.
+"""Recovers a database of which only the archive is left.
 
-All that was acknowledged behind the newest whole entry that is held is lost. The log goes on behind that entry with
-an empty one, whose epoch is so far above all that may have been that it wins over whatever a primary of old times
-still uploads, and that the table of epochs tells lost bookmarks from those that stand. That entry is in cold storage
-before any follower hears of it; which one it is follows from `Rebuilt` alone, so each step can be repeated.
+Every write that was acknowledged after the newest complete archived entry is lost. The log continues after
+that entry with an empty *recovery entry*, whose epoch is far above any earlier one. It therefore wins over
+anything that an old primary still uploads, and the epoch table distinguishes lost bookmarks from valid ones.
+The recovery entry is archived before any follower learns of it. It depends only on the `Rebuilt` record, so
+every step can be repeated.
 
-What single followers still have behind that may be added first. It was perhaps confirmed to nobody: so it lies aside
-until it is certain that the log goes on from there, for if it does not no copy may be made of it.
+Later entries that individual followers still have can be added first. They may never have been committed, so
+they are staged until it is certain that the log continues from them. Otherwise no database file may be built
+from them.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from raylite.policies.rebuilt import Rebuilt
 
 
 class Rescue:
-    """A `Store` for a rebuild: new segments of this database's log lie aside, where nobody else looks, until `keep`."""
+    """A `Store` that stages a database's new log segments where no other reader sees them, until `publish`."""
 
     def __init__(self, store: Store, database_id: str) -> None:
         self._store = store
@@ -72,13 +74,13 @@ class Rescue:
         return self._store.now()
 
     def drop(self) -> None:
-        """Nothing lies aside from here on. Cut anywhere, what is left has no gap."""
+        """Delete all staged segments, newest first, so that an interruption leaves no gap."""
         for one in reversed(self._store.list(self._aside.rstrip("/"))):
             self._store.delete(one.name)
 
     @property
     def reach(self) -> tuple[int, int]:
-        """Epoch and sequence of the last entry that lies aside."""
+        """The epoch and sequence number of the last staged entry."""
         found = [
             one.name.replace(self._aside, self._log) for one in self._store.list(self._aside.rstrip("/"))
         ]
@@ -86,7 +88,10 @@ class Rescue:
         return max([(one.epoch, one.sequence) for one in ends], default=(0, 0))
 
     def keep(self) -> None:
-        """The log goes on from what lies aside: all see it from here on. Cut anywhere, the next call goes on."""
+        """Move the staged segments into the log, where all readers see them.
+
+        After an interruption, call it again.
+        """
         aside = [one.name for one in self._store.list(self._aside.rstrip("/"))]
         for name in aside:
             self._copy_to_log(name)
@@ -94,7 +99,7 @@ class Rescue:
             self._store.delete(name)
 
     def _copy_to_log(self, name: str) -> None:
-        """Copy a rescued segment into the log and read it back. Replace a damaged object of the same name."""
+        """Copy a staged segment into the log and read it back. Replace a corrupt object of the same name."""
         target, data = name.replace(self._aside, self._log), fetch_small(self._store, name)
         segment = names.SegmentName.parse(target)
         self._store.put(target, data)
@@ -110,9 +115,10 @@ class Rescue:
 
 
 def rebuilt_of(archive: Archive) -> Rebuilt:
-    """Up to where this archive's database can be rebuilt now; its origin if the archive was never begun.
+    """Return a record of how far the archive can recover its database, which is the origin if the archive is
+    empty.
 
-    Raises `Corrupt` if there is something of which nothing can be made, or a gap, and what the store raises.
+    Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """
     held = archive.held()
     listed = archive.segments()
@@ -134,7 +140,10 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
 
 
 def begin_again(archive: Archive, rebuilt: Rebuilt, run: Run) -> None:
-    """The entry that the log goes on with is held on return; the same at each call. Raises as `Archive.upload`."""
+    """Archive the empty entry with which a recovered log continues.
+
+    Idempotent. Raises as `Archive.upload`.
+    """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == origin(archive.database_id):
         archive.found(run)
@@ -144,13 +153,13 @@ def begin_again(archive: Archive, rebuilt: Rebuilt, run: Run) -> None:
 
 
 def rebuilt_base(rebuilt: Rebuilt, members: Members) -> Base:
-    """Where the followers' logs begin: behind the entry of `begin_again`."""
+    """Return the base of the followers' new logs, which start after the recovery entry."""
     position = _first(rebuilt).position
     return Base(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
 def history_of(archive: Archive) -> History | None:
-    """Return the history that the archive holds, or None if the archive is empty or damaged."""
+    """Return the history that the archive holds, or None if the archive is empty or corrupt."""
     try:
         held = archive.held()
         return History(held.newest.bookmark, _epochs(archive, held)) if held else None
@@ -164,12 +173,12 @@ def _first(rebuilt: Rebuilt) -> NewChunk:
 
 
 def _epochs(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:
-    """The table of epochs up to the newest entry that is held."""
+    """Return the epoch table up to the newest archived entry."""
     found = list(held.manifest.state.epochs)
     end = held.newest.bookmark.sequence
     for step in held.chain.steps:
         if found and found[-1][0] >= step.last.epoch:
-            continue  # nothing is read for it: there may be thousands
+            continue  # skip reading a segment without a new epoch, because there may be thousands
         contents = archive.reader.contents(step.segment)
         for entry in contents.entries[contents.index(step.after) : contents.index(step.last)]:
             if entry.position.sequence <= end and (not found or found[-1][0] < entry.position.epoch):

@@ -1,8 +1,8 @@
-"""Writes a database file as the database was at some entry, out of cold storage alone.
+"""Restores a database file to a given log entry, from cold storage alone.
 
-Memory: a few chunks and segments, some of them read ahead, so that a restore does not wait a round trip for each. Every
-byte that is written was verified: chunks by the digests in the manifest, pieces by the running digest of the log. Where
-an object turns out to be damaged, another way is taken if there is one.
+Memory holds a few snapshot chunks and log segments, which are read ahead to hide the store's round trips.
+Every byte is verified before it is written: snapshot chunks by the manifest's digests, and log chunks by the
+log's running digest. If an object turns out to be corrupt, the restore tries a plan without it.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ _BACKOFF: Final = Backoff(0.5, 8.0)
 
 
 def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State:
-    """The state that the file at `path` then holds, synced: the database as it was at the whole entry `goal`.
+    """Write the database as of the complete entry `goal` to `path`, fsync the file, and return its state.
 
-    What was at `path` is written over; after an error it holds nothing of use. Raises `BookmarkError` if the archive
-    does not lead to `goal`, `Corrupt` if damage leaves no way there, `StorageFull`, and what the store raises.
+    An existing file is overwritten, and is useless after an error. Raises `BookmarkError` if the archive does
+    not lead to `goal`, `Corrupt` if every plan needs a corrupt object, `StorageFull`, and the store's errors.
     """
     damaged: dict[str, str] = {}
     while True:
@@ -61,17 +61,21 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
 
 
 def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
-    """Carries out one plan; see `restore`. Raises `Corrupt` that names the first object which does not fit."""
+    """Restore a file by one plan, as `restore` describes.
+
+    Raise `Corrupt` with the name of the first bad object.
+    """
     with full_as_error(path.parent):
         descriptor = files.open(path, create=True)
         try:
             files.truncate(descriptor, 0)
-            # Without room for it nothing is fetched.
+            # Allocate first, so that nothing is downloaded if the disk is too full.
             files.allocate(descriptor, plan.manifest.state.database_pages * PAGE_SIZE)
             state = _Writing(archive, plan, files, descriptor).run()
             files.fdatasync(descriptor)
-        except Exception:  # raised again
-            files.truncate(descriptor, 0)  # what is of no use takes no room, and is no damaged database
+        except Exception:  # re-raised below
+            # free the space, and leave nothing that looks like a corrupt database
+            files.truncate(descriptor, 0)
             raise
         finally:
             files.close(descriptor)
@@ -79,7 +83,10 @@ def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
 
 
 class _Writing:
-    """A file in the making. place: of the last piece written, in the log that it came from."""
+    """Writes one restore plan into a file.
+
+    `_position` is that of the last log chunk applied, in that chunk's own log.
+    """
 
     def __init__(self, archive: Archive, plan: Plan, files: Files, descriptor: int) -> None:
         self._archive, self._plan, self._files, self._descriptor = archive, plan, files, descriptor
@@ -152,7 +159,10 @@ class _Writing:
         return chunk
 
     def _note(self, chunk: Chunk, note: bytes) -> None:
-        """What the database's own log says besides pages."""
+        """Record a log chunk's outcomes, timestamp, epoch and members.
+
+        Tails from other databases' logs skip this.
+        """
         self._keys.add(chunk.position.sequence, note)
         self._time_us = chunk.time_us
         if not self._epochs or self._epochs[-1][0] != chunk.position.epoch:
@@ -160,7 +170,9 @@ class _Writing:
         self._members = chunk.members or self._members
 
     def _check(self) -> None:
-        """The last entry is there whole, and what was written begins as a database does."""
+        """Raise `Corrupt` unless the restore ended at its goal, and the file has a SQLite header and the
+        right size.
+        """
         goal = self._plan.goal
         if self._position.digest != goal.digest:
             raise Corrupt(
@@ -192,9 +204,10 @@ T = TypeVar("T")
 
 
 def ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD) -> Iterator[T]:
-    """`job` of each item, in order; up to `width` of them are under way or waiting to be taken.
+    """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
-    One that finds the store away is done again for a while: all that was done before would be lost with it.
+    A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
+    work.
     """
     waiting: deque[Running[T]] = deque()
     for item in items:

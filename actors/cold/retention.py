@@ -1,13 +1,14 @@
-"""Removes from cold storage what no restore and no fork needs any more, in an order that may be cut anywhere.
+"""Deletes the objects that no restore and no fork needs any more, in an order that is safe to interrupt.
 
-Of a database that lives: what is older than the retention, by the age of objects in the store's own clock. Only what
-lies below a snapshot that was just read whole, and from which the log leads to its end, is removed: first manifests,
-then, once pins and manifests of forks have been read, segments and chunks. A chunk that no manifest names stays for
-`COLD_GRACE_SECONDS`, longer than any run that could be about to name it may take.
+For a live database, objects expire when they are older than the retention period by the store's clock. Only
+objects that precede a *base snapshot* are deleted. The base has been verified in full, and the log leads from
+it to its end. Manifests are deleted first. Log segments and snapshot chunks follow, once the pins and
+manifests of forks have been read. A snapshot chunk that no manifest lists stays for `COLD_GRACE_SECONDS`,
+which is longer than the upload of a snapshot may take.
 
-Of a deleted one: first its manifests, so that it cannot be forked any more and needs nothing itself; then its pins in
-the databases that it was forked from; then all its objects that no fork of it needs. Forks hold their own pins, in
-every database whose objects they name, so one outlives the databases that it comes from, however many there were.
+For a deleted database, the manifests go first, so that it can no longer be forked and needs no objects
+itself. Its pins in its ancestors go next, and then all of its objects that no fork needs. A fork has its own
+pin in every database whose objects it lists, so it outlives any number of ancestors.
 """
 
 from __future__ import annotations
@@ -30,9 +31,13 @@ Clock = Callable[[], float]
 
 
 class Swept(msgspec.Struct, frozen=True):
-    """What a sweep did. kept_from: name of the snapshot below which it removed, "" if there is none old enough.
+    """The result of one retention pass, with the numbers of deleted objects.
 
-    problem: why it stopped, in words, "" if all is well; damaged: objects that it found damaged.
+    Attributes:
+        kept_from: The name of the base snapshot, before which objects were deleted, or "" if none is old
+            enough.
+        problem: Why the pass stopped early, or "".
+        corrupt: The names of the corrupt objects that the pass found.
     """
 
     snapshots: int = 0
@@ -44,9 +49,10 @@ class Swept(msgspec.Struct, frozen=True):
 
 
 class Retention:
-    """Sweeps one database's archive. seconds: how long every entry can be restored; clock: seconds since 1970.
+    """Deletes the expired history of one database.
 
-    checked: the snapshot that was last read whole, which takes long.
+    Every entry stays restorable for `seconds`. `clock` returns seconds since 1970. `checked` names the
+    snapshot that was last verified in full, which is slow and therefore not repeated.
     """
 
     def __init__(
@@ -66,9 +72,10 @@ class Retention:
         self.checked = checked
 
     def sweep(self) -> Swept:
-        """Removes what may go. Cut anywhere, everything that is kept can be restored, and the next sweep goes on.
+        """Delete the expired objects. See `trusted_time` for how their age is measured.
 
-        Raises what the store raises. See `settled` for what is old.
+        After an interruption, all retained history can be restored, and the next pass continues. Raises the
+        store's errors.
         """
         now = self._store.now()
         apart = now - self._clock()
@@ -94,7 +101,7 @@ class Retention:
         return self._remove(base, now)
 
     def _base(self, held: Held | None, horizon: float) -> Manifest | None:
-        """The newest snapshot that is old enough and leads to the end of the log."""
+        """Return the newest snapshot that was written by `horizon` and from which the log leads to its end."""
         for name, one in reversed(self._archive.snapshots()):
             if held is None or one.modified > horizon:
                 continue
@@ -105,7 +112,9 @@ class Retention:
         return None
 
     def _has_below(self, base: Manifest) -> bool:
-        """Whether there is anything below it, so that it must be known to be whole."""
+        """Return whether any object precedes `base`, which must then be verified before that object is
+        deleted.
+        """
         return any(_is_below(name, base.reach) for name, _ in self._archive.snapshots()) or any(
             _is_below(name, base.reach) for name, _ in self._archive.segments()
         )
@@ -136,7 +145,9 @@ class Retention:
         return len(unneeded)
 
     def _old_segments(self, base: Manifest | None, horizon: float) -> list[Object]:
-        """Segments that no snapshot goes on with: those below all snapshots, also a young one of an old entry."""
+        """Return the expired segments that precede all snapshots, including a recent snapshot of an old
+        entry.
+        """
         if base is None:
             return []
         floor = min(base.reach, *(name.reach for name, _ in self._archive.snapshots()))
@@ -149,15 +160,16 @@ class Retention:
 
 
 def settled(store: Store, now: float) -> float | None:
-    """The newest time that was noted a day ago or earlier, None if there is none; what was old then is old indeed.
+    """Record the store's time once a day, and return the newest record that is at least a day old, or None.
 
-    Who looked at a clock alone would remove everything once that jumps ahead, for good, though it is set right again.
+    Retention measures ages from that time. If it used the clock directly, a clock that jumped forward would
+    delete all history permanently, even if the clock was corrected later.
     """
     found: list[tuple[float, str]] = []
     is_noted = False
     for one in store.list(names.TIMES):
         noted = names.noted(one.name)
-        if noted > now + 1:  # by a clock that has been set right since
+        if noted > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
         elif one.modified > now - COLD_GRACE_SECONDS:
             is_noted = True
@@ -171,7 +183,10 @@ def settled(store: Store, now: float) -> float | None:
 
 
 def check_snapshot(archive: Archive, manifest: Manifest) -> None:
-    """Reads all that a snapshot needs; raises `Corrupt` that names the first object which is damaged or gone."""
+    """Verify every object that a snapshot needs.
+
+    Raise `Corrupt` with the name of the first missing or corrupt one.
+    """
     for chunk in manifest.chunks:
         read_chunk(archive.store, chunk)
     for tail in manifest.tails:
@@ -180,15 +195,15 @@ def check_snapshot(archive: Archive, manifest: Manifest) -> None:
 
 
 def _is_below(name: SnapshotName | SegmentName, reach: Reach) -> bool:
-    """Whether nothing of it lies beyond that reach; a snapshot at it is not below it."""
+    """Return whether a segment ends at or before `end_key`, or a snapshot is strictly before it."""
     return name.reach < reach if isinstance(name, SnapshotName) else name.reach <= reach
 
 
 def needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
-    """The names of all objects that a manifest of this database or of a fork names. now: by the store's clock.
+    """Return the names of all objects that the manifests of a database or of its forks list.
 
-    None if that cannot be told now, since a fork is being made. A pin that has long been there, of a fork that needs
-    nothing (any more), is removed. Raises `Corrupt` if a manifest cannot be read.
+    Returns None if that is unknown because a fork is being created. An old pin whose fork needs none of the
+    database's objects is deleted. `now` is the store's time. Raises `Corrupt` if a manifest cannot be read.
     """
     needed = named_objects(store, database_id)
     own = f"{names.folder(database_id)}/"
@@ -201,13 +216,16 @@ def needed_objects(store: Store, database_id: str, now: float) -> set[str] | Non
             return None
         else:
             store.delete(pin.name)
-    # A fork that pinned meanwhile may build on a manifest that was read above, or on one that was just removed.
+    # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
     known = {one.name for one in found}
     return needed if all(one.name in known for one in pins(store, database_id)) else None
 
 
 def named_objects(store: Store, database_id: str) -> set[str]:
-    """What the manifests of this database name; raises `Corrupt` if one cannot be read."""
+    """Return the names of the objects that a database's manifests list.
+
+    Raise `Corrupt` if one is unreadable.
+    """
     found: set[str] = set()
     for name, _ in Archive(store, database_id).snapshots():
         found |= read_manifest(store, name).objects
@@ -215,15 +233,16 @@ def named_objects(store: Store, database_id: str) -> set[str]:
 
 
 def pins(store: Store, database_id: str) -> list[Object]:
-    """The pins of its forks."""
+    """List the pins that forks have written into a database's archive."""
     return store.list(names.pin_folder(database_id))
 
 
 def remove(store: Store, database_id: str, now: float) -> bool:
-    """Whether nothing of it is left; False: forks need the rest, or are being made. now: by the store's clock.
+    """Delete a deleted database's archive, and return whether nothing is left. `now` is the store's time.
 
-    It must be certain that the database is deleted, and that nobody uploads any more. The same call again goes on.
-    Raises `Corrupt` if a fork's manifest cannot be read, for nobody knows what that needs, and what the store raises.
+    Objects remain while forks need them or are being created, and a later call continues. The caller must be
+    certain that the database is deleted and that nothing uploads to it any more. Raises the store's errors,
+    and `Corrupt` if a fork's manifest is unreadable, because the fork's needs are then unknown.
     """
     archive = Archive(store, database_id)
     owners: set[str] = set()
@@ -231,7 +250,7 @@ def remove(store: Store, database_id: str, now: float) -> bool:
         owners |= _owners(store, name)
     for name, _ in archive.snapshots():
         store.delete(str(name))
-    # Cut here the pins are left to whoever looks next at what those databases need.
+    # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
         store.delete(names.pin_name(owner, database_id))
     needed = needed_objects(store, database_id, now)
@@ -245,9 +264,10 @@ def remove(store: Store, database_id: str, now: float) -> bool:
 
 
 def strays(store: Store, known: Collection[str], now: float) -> set[str]:
-    """Forks of the databases in `known`, by id, that are not in it, and that nobody can be about to make any more.
+    """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still
+    starting.
 
-    A pin of a fork of which there is nothing else, any more or ever, is removed.
+    An old pin is deleted if its fork has no objects.
     """
     found: set[str] = set()
     for pin in (pin for one in known for pin in pins(store, one)):
@@ -262,7 +282,10 @@ def strays(store: Store, known: Collection[str], now: float) -> set[str]:
 
 
 def _owners(store: Store, name: SnapshotName) -> set[str]:
-    """The databases whose objects a manifest names; none if it cannot be read: it goes all the same."""
+    """Return the other databases whose objects a manifest lists.
+
+    An unreadable one lists none, and is still deleted.
+    """
     try:
         return read_manifest(store, name).owners
     except Corrupt:

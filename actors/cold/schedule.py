@@ -9,7 +9,7 @@ from raylite.actors.platform import machine
 _SPREAD_SECONDS: Final = 30.0
 """Databases that open together spread their overdue work over this time."""
 _MIN_DELAY_SECONDS: Final = 0.25
-"""The query that woke the database runs first."""
+"""The minimum delay, which lets the query that woke the database run first."""
 
 
 def start_delay(overdue_seconds: float, period_seconds: float) -> float:

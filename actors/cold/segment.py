@@ -1,8 +1,10 @@
-"""A segment of a log: confirmed pieces, byte for byte as followers keep them, as one object.
+"""The format of a log segment: one object that holds committed log chunks, byte for byte as followers store
+them.
 
-Envelope with the contents, zstd frames of some pieces each, and at the end a checksum of all of it. The contents tell
-for every piece its place and where it is, so that a reader can begin anywhere; the running digest proves that pieces
-follow each other and what lies before the segment. A segment may begin and end inside an entry.
+A segment is an envelope with the index, zstd frames of several log chunks each, and a checksum of all that.
+The index gives each log chunk's position and location, so a reader can start anywhere. The running digest
+proves that the log chunks follow each other and the log before the segment. A segment can start and end
+inside an entry.
 """
 
 from __future__ import annotations
@@ -25,9 +27,14 @@ TRAILER_BYTES: Final = CHECK_BYTES
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A piece in the contents, with its place. block: index of its frame; offset, size: bytes in there.
+    """The record of one log chunk in a segment's index.
 
-    last: it completes its entry; database_pages: size of the database after that, 0 for an entry without pages.
+    Attributes:
+        number: The chunk's index within its entry.
+        last: Whether the chunk completes its entry.
+        database_pages: The size of the database after the entry, or 0 for an entry without pages.
+        block: The index of the compressed block that holds the chunk.
+        offset: The chunk's start in the uncompressed block, in bytes.
     """
 
     position: Bookmark
@@ -42,7 +49,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A frame. offset: from the end of the envelope; size: of the frame; raw: of what is in it, in bytes."""
+    """The record of one zstd frame in a segment's index.
+
+    `offset` counts bytes from the end of the envelope.
+    """
 
     offset: int
     size: int
@@ -51,7 +61,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Contents(msgspec.Struct, frozen=True, array_like=True):
-    """What a segment holds: the pieces behind `after`, in order."""
+    """The index of a log segment, which lists its log chunks after the position `after`, in order."""
 
     database_id: str
     after: Bookmark
@@ -60,12 +70,12 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def name(self) -> SegmentName:
-        """The name that says what these contents are."""
+        """The object name of the segment that this index describes."""
         last = self.entries[-1]
         return SegmentName(self.database_id, self.after, last.position, last.time_us, last.last)
 
     def index(self, position: Bookmark) -> int | None:
-        """How many pieces lie up to `position`: 0 for `after`; None if it is no place of this segment."""
+        """Return the number of log chunks up to `position`: 0 for `after`, or None if the segment lacks it."""
         if position.digest == self.after.digest:
             return 0
         return next(
@@ -73,7 +83,7 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def validate(self, where: str) -> None:
-        """Raises `Corrupt` unless all of it fits together, as it does in what `cut` writes."""
+        """Raise `Corrupt` unless the index is consistent, as every index from `encode_segment` is."""
         if not self.entries or not self.blocks or not is_id(self.database_id) or not _follows(self):
             raise Corrupt(
                 "cold storage",
@@ -85,7 +95,7 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A whole segment and its name."""
+    """A log segment that is ready for upload: its object name, its bytes and its index."""
 
     name: SegmentName
     data: bytes
@@ -93,9 +103,9 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 def cut(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -> Segment:
-    """The segment of these pieces, of which there is one at least, behind `after`.
+    """Encode one or more log chunks that follow `after` as a segment.
 
-    Raises `Corrupt` if they do not follow each other. The same pieces give the same name wherever they are cut.
+    Raises `Corrupt` if they are not consecutive. The same log chunks always give the same object name.
     """
     entries: list[Entry] = []
     blocks: list[Block] = []
@@ -116,7 +126,7 @@ def cut(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -> Segment:
 
 
 def decode(data: bytes, where: str) -> tuple[Contents, list[bytes]]:
-    """Contents and pieces of a whole segment, all of it verified; raises `Corrupt` for any damage."""
+    """Verify a whole segment, and return its index and log chunks. Raise `Corrupt` for any corruption."""
     if check(memoryview(data)[:-TRAILER_BYTES]) != data[-TRAILER_BYTES:]:
         raise Corrupt("cold storage", where, "checksum mismatch")
     contents, first = decode_contents(data, where)
@@ -129,7 +139,7 @@ def decode(data: bytes, where: str) -> tuple[Contents, list[bytes]]:
 
 
 def decode_contents(data: bytes, where: str) -> tuple[Contents, int]:
-    """The contents at the beginning of a segment, and how many bytes they take; raises `Corrupt`."""
+    """Return the index at the start of a segment, and its size in bytes. Raise `Corrupt` if it is invalid."""
     contents, size = unseal(MAGIC, data, Contents, where)
     contents.validate(where)
     return contents, size
@@ -138,9 +148,10 @@ def decode_contents(data: bytes, where: str) -> tuple[Contents, int]:
 def chunks_of(
     contents: Contents, first: int, end: int, frames: Sequence[bytes], where: str
 ) -> Iterator[bytes]:
-    """Pieces `first` to `end` (not included), each verified by the running digest.
+    """Yield a segment's log chunks from index `first` up to but excluding `end`, verified by the running
+    digest.
 
-    frames: those of the blocks from that of the first piece on. Raises `Corrupt` for any damage.
+    `frames` starts with the zstd frame that holds the first of them. Raises `Corrupt` for any corruption.
     """
     base = contents.entries[first].block
     position = contents.entries[first - 1].position if first else contents.after
@@ -193,7 +204,7 @@ def _check_chunk(previous: Bookmark, encoded: bytes, entry: Entry, where: str) -
 
 
 def _follows(contents: Contents) -> bool:
-    """Whether places can be those of one log, as far as that shows without the pieces."""
+    """Return whether the index's positions and timestamps can be those of consecutive chunks of one log."""
     positions = [contents.after, *(one.position for one in contents.entries)]
     history = origin(contents.database_id).history
     shaped = all(
@@ -210,7 +221,7 @@ def _follows(contents: Contents) -> bool:
 
 
 def _fits(contents: Contents) -> bool:
-    """Whether frames lie one behind the other and pieces fill what is in them."""
+    """Return whether the index's blocks are adjacent, and its log chunks fill them exactly."""
     offset = 0
     for one in contents.blocks:
         if one.offset != offset or one.size <= 0 or not 0 < one.raw <= COLD_OBJECT_BYTES:

@@ -1,4 +1,4 @@
-"""Reads segments from the store: only the contents, or pieces from anywhere in them."""
+"""Reads log segments from a store: only the index, or any range of log chunks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ _REMEMBERED: Final = 16
 
 
 class _Known(msgspec.Struct, frozen=True):
-    """What was read of a segment. first: where its frames begin; data: its first bytes, all of them if it is small."""
+    """A cached segment: its index, the offset of its first zstd frame, and its first bytes (all, if it is
+    small).
+    """
 
     contents: Contents
     first: int
@@ -27,20 +29,24 @@ class _Known(msgspec.Struct, frozen=True):
 
 
 class SegmentReader:
-    """Segments of one store. Keeps the contents of the last few that it read. For one thread."""
+    """Reads the log segments of one store, and caches the last few indexes. It is not thread-safe."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._known: dict[SegmentName, _Known] = {}
 
     def contents(self, name: SegmentName) -> Contents:
-        """What the segment holds; raises `Corrupt` if it is gone, damaged, or not what its name says."""
+        """Return a segment's index.
+
+        Raise `Corrupt` if the segment is missing, corrupt or does not match its name.
+        """
         return self._open(name).contents
 
     def chunks(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
-        """Its pieces behind `after` up to `last`, each verified by the running digest from `after` on.
+        """Yield a segment's log chunks that follow `after`, up to `last`, verified by the running digest.
 
-        Reads only the frames that they are in. Raises `Corrupt` as `contents`, or if it has no such places.
+        Only the zstd frames that hold them are read. Raises `Corrupt` as `read_index` does, or if the segment
+        lacks either position.
         """
         known = self._open(name)
         contents = known.contents
@@ -62,7 +68,7 @@ class SegmentReader:
         yield from chunks_of(contents, first, end, frames, str(name))
 
     def verified(self, name: SegmentName) -> Contents:
-        """What the segment holds, once every byte of it was read and fits; raises `Corrupt` otherwise."""
+        """Read and verify every byte of a segment, and return its index. Raise `Corrupt` for any mismatch."""
         contents, _ = decode(fetch_small(self._store, str(name)), str(name))
         _check_name(contents, name)
         return contents

@@ -1,8 +1,8 @@
-"""Makes and reads snapshots: a database's pages in chunks of bounded size.
+"""Writes and reads snapshots, which store a database's pages in snapshot chunks of bounded size.
 
-A chunk is named by the digest of its pages and by the run that wrote it. A run takes over the chunks of the newest
-manifest whose pages did not change, and writes the others under names of its own; so nothing that it writes or refers
-to can be what retention is about to delete (docs/internals/formats.md).
+A snapshot chunk is named by the digest of its pages and by the upload that wrote it. An upload reuses the
+unchanged snapshot chunks of the newest manifest, and writes the others under its own id. It therefore never
+writes or lists an object that retention is about to delete. See docs/internals/formats.md.
 """
 
 from __future__ import annotations
@@ -32,20 +32,23 @@ CHUNK_PAGES: Final = COLD_CHUNK_BYTES // PAGE_SIZE
 
 
 class PageSource(Protocol):
-    """A database that stands still at one whole, confirmed entry while it is read."""
+    """The pages of a database at one complete, committed log entry.
+
+    They do not change while they are read.
+    """
 
     @property
     def state(self) -> State:
-        """Which one, at which entry."""
+        """The database's id, log position and other state."""
         ...
 
     def read(self, first: int, count: int) -> bytes:
-        """Pages `first` (from 1) to `first + count - 1`, one behind the other."""
+        """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         ...
 
 
 class EmptySource(msgspec.Struct, frozen=True):
-    """A database before its first entry, as the log alone would begin."""
+    """A `PageSource` for the empty database from which every log starts."""
 
     database_id: str
 
@@ -60,7 +63,10 @@ class EmptySource(msgspec.Struct, frozen=True):
 
 
 class Run(msgspec.Struct, frozen=True):
-    """One attempt at a snapshot. nonce: 16 random hexadecimal digits, never used again; clock: seconds, monotonic."""
+    """One attempt to upload a snapshot.
+
+    `upload_id` is 16 fresh random hexadecimal digits, and `clock` is monotonic.
+    """
 
     nonce: str
     clock: Callable[[], float]
@@ -69,12 +75,12 @@ class Run(msgspec.Struct, frozen=True):
 def write_snapshot(
     store: Store, source: PageSource, basis: Manifest | None, run: Run, damaged: Collection[str] = ()
 ) -> Manifest:
-    """The snapshot of `source`, held: all that it needs was read back. Memory: a few chunks.
+    """Upload a snapshot of `source`, read back each new object, and return the manifest.
 
-    basis: the newest manifest of this database at the beginning of the run, whose chunks are taken over where pages
-    are the same, but for those in `damaged`. If there is a snapshot of that place already, it is that one. Raises
-    `Unreachable` if the run takes longer than `COLD_RUN_SECONDS`, and what the store raises; chunks without a
-    manifest are removed later.
+    Memory holds only a few snapshot chunks. `basis` is the database's newest manifest at the start of the
+    upload. Its snapshot chunks are reused for unchanged pages, except for those in `corrupt`. If the position
+    already has a snapshot, that one is returned. Raises the store's errors, and `Unreachable` after
+    `COLD_RUN_SECONDS`. Retention later deletes the snapshot chunks of a failed upload.
     """
     state = source.state
     old = basis.chunks if basis else ()
@@ -100,7 +106,7 @@ def write_snapshot(
 
 
 def read_chunk(store: Store, ref: ChunkRef) -> bytes:
-    """A chunk's pages; raises `Corrupt` if it is gone or damaged."""
+    """Return the verified pages of a snapshot chunk. Raise `Corrupt` if it is missing or corrupt."""
     where = str(ref.name)
     if not _HEAD.size < ref.size <= COLD_OBJECT_BYTES or ref.pages * PAGE_SIZE > COLD_OBJECT_BYTES:
         raise Corrupt(
@@ -142,10 +148,13 @@ def _write_chunk(store: Store, name: ChunkName, pages: bytes) -> ChunkRef:
 
 
 class FilePages:
-    """See `PageSource`: a file that nobody writes, as a restore leaves it. A context manager."""
+    """A `PageSource` for a database file that nothing writes, such as a restored one.
+
+    Use it as a context manager.
+    """
 
     def __init__(self, path: Path, state: State) -> None:
-        """Raises OSError if there is no such file, `Corrupt` if it is not of the state's size."""
+        """Raise OSError if the file is missing, and `Corrupt` if its size does not match `state`."""
         self._state = state
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         size = os.fstat(self._descriptor).st_size
@@ -167,7 +176,10 @@ class FilePages:
         return os.pread(self._descriptor, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
 
     def close(self) -> None:
-        """Gives the descriptor back; never while SQLite has that file open in this process: its locks would go."""
+        """Close the file.
+
+        SQLite must not have it open in this process, because closing would drop SQLite's locks.
+        """
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)

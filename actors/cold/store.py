@@ -1,7 +1,7 @@
-"""The port to an object store: named objects, each written once.
+"""The interface to an object store, whose named objects are each written once.
 
-Names are paths with `/`. An object never changes; what is wrong is written anew under another name. Every call ends
-within a deadline. Methods block: they are for threads, never for an event loop.
+Names are paths with `/`. An object never changes, so a correction is written under another name. Every call
+returns within a deadline. The methods block, so call them from a thread and never on an event loop.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from raylite.policies.limits import COLD_OBJECT_BYTES
 
 
 class Object(msgspec.Struct, frozen=True, order=True, gc=False):
-    """What a listing tells. size: bytes; modified: seconds since 1970 by the store's own clock."""
+    """One object in a listing.
+
+    `size` is in bytes, and `modified` in seconds since 1970 by the store's clock.
+    """
 
     name: str
     size: int
@@ -25,19 +28,19 @@ class Object(msgspec.Struct, frozen=True, order=True, gc=False):
 class Store(Protocol):
     """An object store.
 
-    Every method raises `Unreachable` (no answer in time, or one that makes no sense), `NotAllowed` (the store
-    refuses us), and `StorageFull`; after an error of `put` or `delete` nobody knows whether it happened.
+    Every method can raise `Unreachable` (a timeout or an invalid response), `NotAllowed` (access is denied)
+    and `StorageFull`. After an error from `put` or `delete`, it is unknown whether the call took effect.
     """
 
     @property
     def address(self) -> str:
-        """Where it is, for people."""
+        """The store's path or URL, for messages."""
         ...
 
     def put(self, name: str, data: bytes) -> None:
-        """Makes an object; if there is one of that name, whatever it holds, that stays.
+        """Create an object atomically. If the name is taken, the existing object stays, whatever it holds.
 
-        Either way the object of that name is durable on return. Nobody ever sees a part of it.
+        In both cases the object of that name is durable on return. No reader ever sees a partial object.
         """
         ...
 
@@ -46,24 +49,28 @@ class Store(Protocol):
         ...
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """`size` bytes from offset `first` (all without a size), fewer only at the end; None: no such object."""
+        """Return `size` bytes from offset `first`, or fewer at the object's end. Return None if it is
+        missing.
+
+        Without `size`, read to the end.
+        """
         ...
 
     def list(self, prefix: str, after: str = "") -> list[Object]:
-        """All objects in that folder and below, ascending by name; `after`: only names beyond that text."""
+        """List the objects under the folder `prefix` whose names sort after `after`, in order of name."""
         ...
 
     def delete(self, name: str) -> None:
-        """There is no object of that name on return."""
+        """Delete an object, if it exists."""
         ...
 
     def now(self) -> float:
-        """The store's own clock, the one of `Object.modified`."""
+        """Return the time on the store's clock, which also sets `ObjectInfo.modified`."""
         ...
 
 
 def fetch(store: Store, name: str, first: int, size: int) -> bytes:
-    """`read` of what must be there, whole; raises `Corrupt` if it is not."""
+    """Read exactly `size` bytes of an object. Raise `Corrupt` if the object is missing or too short."""
     data = store.read(name, first, size)
     if data is None:
         raise Corrupt("cold storage", name, "object is missing")
@@ -77,7 +84,7 @@ def fetch(store: Store, name: str, first: int, size: int) -> bytes:
 
 
 def fetch_small(store: Store, name: str) -> bytes:
-    """A whole object, which must be there; raises `Corrupt` if it is absurdly large."""
+    """Read a whole object. Raise `Corrupt` if it is missing or larger than `COLD_OBJECT_BYTES`."""
     data = store.read(name, 0, COLD_OBJECT_BYTES + 1)
     if data is None:
         raise Corrupt("cold storage", name, "object is missing")

@@ -1,4 +1,4 @@
-"""Which entry a time stands for, and how far back an archive goes."""
+"""Maps a timestamp to an archived log entry, and finds the range of entries that an archive can restore."""
 
 from __future__ import annotations
 
@@ -15,22 +15,25 @@ from raylite.policies.limits import CLOCK_SECONDS
 
 
 class Span(msgspec.Struct, frozen=True):
-    """The oldest and the newest entry that an archive can restore; all between them it can, too."""
+    """The oldest and the newest entry that an archive can restore.
+
+    It can restore every entry between them too.
+    """
 
     oldest: Moment
     newest: Moment
 
 
 def find(archive: Archive, time_us: int, now_us: int) -> Moment:
-    """The newest entry that is held whose time is not after `time_us`, microseconds since 1970; all, if that is now.
+    """Return the newest archived entry at or before `time_us`. For the present, return the newest of all.
 
-    Entries that are not uploaded yet are not looked at. Raises `ParameterError` if all that is kept is later, or if
-    entries that may have been there by then bear a time to come, for a clock was wrong; `Corrupt` if the archive was
-    never begun, or has a gap before that time.
+    Times are microseconds since 1970. Entries that are not yet uploaded are ignored. Raises `ParameterError`
+    if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
+    existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
     """
     held = _held(archive)
     newest = held.newest
-    is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # it was asked for a moment ago
+    is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         held.check_whole()
         return newest
@@ -58,7 +61,7 @@ def _find(archive: Archive, time_us: int) -> Moment:
 
 
 def span(archive: Archive) -> Span:
-    """How far back the archive goes; raises `Corrupt` if it was never begun."""
+    """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
     held = _held(archive)
     for name, _ in archive.snapshots():
         chain = _lead(archive, name, held.newest.bookmark)
@@ -83,10 +86,11 @@ def _lead(archive: Archive, name: SnapshotName, end: Bookmark) -> Chain | None:
 
 
 def _within(archive: Archive, name: SnapshotName, chain: Chain, time_us: int) -> Moment | None:
-    """The newest entry of the snapshot and the chain behind it that is not after `time_us`.
+    """Return the newest entry at or before `time_us`, from a snapshot and the chain that follows it.
 
-    None if that is before a database's first entry: no time stands for a database that was not there yet. Where a clock
-    was set back times fall, but never within a segment (`Uploader`), and the last one of a segment shows it.
+    Returns None for a time before the database's first entry, when the database did not exist. Timestamps
+    decrease where a clock was set back, but never within a segment, and a segment's last timestamp reveals
+    the decrease. See `until_clock_set_back`.
     """
     ended = [n for n, step in enumerate(chain.steps, 1) if step.segment.last_us <= time_us]
     found = archive.last_whole(chain.steps[: ended[-1] + 1 if ended else 1], time_us)
@@ -96,7 +100,7 @@ def _within(archive: Archive, name: SnapshotName, chain: Chain, time_us: int) ->
 
 
 def _oldest(archive: Archive, name: SnapshotName, chain: Chain) -> Moment:
-    """The snapshot's entry, or a database's first one if the snapshot is of before that."""
+    """Return the snapshot's entry, or the database's first entry if the snapshot is of the empty database."""
     if not name.bookmark.sequence:
         for step in chain.steps:
             for entry in archive.reader.contents(step.segment).entries:

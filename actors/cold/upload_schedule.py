@@ -1,7 +1,8 @@
-"""When to upload what: the rules of one database's uploads, without I/O.
+"""Decides when and what one database uploads to cold storage, without I/O.
 
-A segment is cut when enough waits or something has waited long enough. A store that fails is tried again after waits
-that double. Nothing stops the writer before `COLD_WAITING_BYTES` wait; followers keep all that waits.
+A segment is uploaded once enough bytes are waiting, or the oldest have waited long enough. Failed uploads are
+retried with exponential backoff. Writes continue until `COLD_WAITING_BYTES` are waiting. The followers keep
+all waiting entries.
 """
 
 from __future__ import annotations
@@ -25,10 +26,13 @@ _BACKOFF: Final = Backoff(COLD_RETRY_SECONDS, COLD_LONGEST_RETRY_SECONDS)
 
 
 class UploadState(msgspec.Struct, frozen=True):
-    """How uploads stand. held: text of the newest entry that is held, "" if that is not known yet.
+    """The status of a database's uploads.
 
-    waiting_bytes, waiting_seconds: confirmed entries that are not uploaded, and for how long the oldest of them has
-    waited; problem: what the last attempt failed with, "" if all is well.
+    Attributes:
+        archived: The bookmark of the newest archived entry, or "" if it is not yet known.
+        waiting_bytes: The size of the committed entries that are not yet uploaded.
+        waiting_seconds: How long the oldest of those entries has waited.
+        problem: Why the last attempt failed, or "".
     """
 
     held: str
@@ -38,21 +42,22 @@ class UploadState(msgspec.Struct, frozen=True):
 
 
 class Look(msgspec.Struct, frozen=True):
-    """Find out what is held."""
+    """Tells the uploader to find out where the archived log ends."""
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """Upload the pieces behind `after`, about `limit` bytes at most."""
+    """Tells the uploader to upload the log chunks that follow `after`, up to about `limit` bytes."""
 
     after: Bookmark
     limit: int
 
 
 class Uploading:
-    """Uploads of one database, one attempt at a time. now: seconds on a clock that never goes back.
+    """The state machine that schedules one database's uploads, one attempt at a time. `now` is monotonic
+    seconds.
 
-    held: the newest whole entry that cold storage is known to hold, None before that is known. It goes back only if
-    cold storage turns out to have lost something.
+    `archived` is the newest complete entry that is known to be in cold storage, or None before the first
+    inspection. It moves backwards only if cold storage turns out to have lost data.
     """
 
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
@@ -71,14 +76,16 @@ class Uploading:
         self._start_at = 0.0
 
     def committed(self, size: int, now: float) -> None:
-        """More is confirmed, `size` bytes of pieces."""
+        """Record that another `size` bytes of log chunks are committed."""
         self.waiting_bytes += size
         self._since_bytes += size
         self._since = now if self._since is None else self._since
         self._oldest = now if self._oldest is None else self._oldest
 
     def hurry(self, position: Bookmark) -> None:
-        """Upload everything up to the confirmed entry `position` now, however little: for a fork, or before a stop."""
+        """Make the upload of the log up to the committed entry `position` due at once, as a fork or a stop
+        needs.
+        """
         if not self.covers(position):
             self._hurry = position
 
@@ -87,7 +94,7 @@ class Uploading:
         self._start_at = until
 
     def next_at(self) -> float | None:
-        """When `begin` will have something to do; None: not before something else happens."""
+        """Return the time at which the next attempt is due, or None if none is scheduled."""
         if self._under_way:
             return None
         if self._hurry or self.waiting_bytes >= COLD_SEGMENT_BYTES:
@@ -99,7 +106,10 @@ class Uploading:
         return max(self._retry_at, self._oldest + COLD_SEGMENT_SECONDS)
 
     def begin(self, now: float) -> Look | Cut | None:
-        """What is to be done now, if anything; then `found`, `uploaded` or `failed` says how it went."""
+        """Start the attempt that is due, if any.
+
+        Report its result with `inspected`, `uploaded` or `failed`.
+        """
         due = self.next_at()
         if due is None or due > now:
             return None
@@ -107,14 +117,16 @@ class Uploading:
         self._since_bytes, self._since = 0, None
         if self._end is None:
             return Look()
-        return Cut(self._end, COLD_SEGMENT_BYTES >> min(self._failures, 2))  # less may arrive in time
+        # after a failure, a smaller segment may upload in time
+        return Cut(self._end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
 
     def found(self, held: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
-        """Cold storage holds everything up to `held`, and of a large entry behind that what leads to `end`.
+        """Record that the log is archived up to the complete entry `archived`, and up to `end` within the
+        next entry.
 
-        waiting_bytes: confirmed behind that, 0 if nobody knows.
-
-        A store that answers this and refuses what is uploaded is one that fails, so failures count on.
+        `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
+        waiting, the count of failures is kept, because a store that can be listed may still reject every
+        upload.
         """
         self._under_way, self._retry_at = False, 0.0
         self.held, self._end = held, end
@@ -125,9 +137,10 @@ class Uploading:
             self._oldest = now
 
     def uploaded(self, end: Bookmark, whole: Bookmark | None, size: int, *, drained: bool) -> None:
-        """Everything up to the place `end` is held, `size` bytes more.
+        """Record that `size` more bytes are archived, up to the position `end`.
 
-        whole: the last entry in there that is whole; drained: all that was confirmed when the attempt began is in.
+        `complete` is the last complete entry among them. `drained` says that the upload included everything
+        that was committed when the attempt began.
         """
         self._succeed()
         self._end, self.held = end, whole or self.held
@@ -139,21 +152,21 @@ class Uploading:
             self._hurry = None
 
     def failed(self, reason: str, now: float, jitter: float) -> None:
-        """The attempt failed; the next one begins after a wait. jitter: a random number from 0 to 1."""
+        """Record a failed attempt, and delay the next one. `jitter` is a random number from 0 to 1."""
         self._under_way = False
         self._retry_at = now + _BACKOFF.delay(self._failures, jitter)
         self._failures += 1
         self._problem = reason
-        # An attempt that failed may have uploaded something: the next one finds out first.
+        # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
         self._end = None
 
     def restart(self) -> None:
-        """Find out again what is held, without waiting for the next retry."""
+        """Inspect the archive again, without waiting for the next retry."""
         self._end, self._retry_at = None, 0.0
 
     @property
     def refusal(self) -> Overloaded | None:
-        """Why no more may be written: so much waits. None if it may."""
+        """The error with which to reject writes because too many bytes await upload, or None."""
         if self.waiting_bytes <= self._waiting_limit:
             return None
         reason = self._problem or "uploads are slower than the writes"
@@ -165,12 +178,12 @@ class Uploading:
         )
 
     def state(self, now: float) -> UploadState:
-        """How uploads stand."""
+        """Return the status of the uploads."""
         waited = 0.0 if self._oldest is None else now - self._oldest
         return UploadState(str(self.held or ""), self.waiting_bytes, waited, self._problem)
 
     def covers(self, position: Bookmark) -> bool:
-        """Whether all up to that confirmed entry is held."""
+        """Return whether the log is archived up to the committed entry `position`."""
         held = self.held
         return held is not None and (held.epoch, held.sequence) >= (position.epoch, position.sequence)
 

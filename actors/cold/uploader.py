@@ -1,4 +1,4 @@
-"""Carries out a database's uploads: reads confirmed pieces, writes segments, and says what is held."""
+"""Uploads a database's committed log to cold storage as segments, and reports how far the log is archived."""
 
 from __future__ import annotations
 
@@ -28,45 +28,46 @@ _FRESH_SECONDS = 1.0
 
 
 class Source(Protocol):
-    """The confirmed log of a database, where it is kept until it is uploaded."""
+    """The committed log of a database, from which the uploader reads entries until they are archived."""
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
-        """Confirmed pieces behind the place `after`, about `limit` bytes at most; none: there are no more.
+        """Return up to about `limit` bytes of the log chunks that follow `after`, or an empty list at the
+        end.
 
-        Never a piece that is not confirmed. Raises `Corrupt` if `after` is not in this log.
+        Only committed log chunks are returned. Raises `Corrupt` if `after` is not in this log.
         """
         ...
 
     def waiting_bytes(self, after: Bookmark) -> int:
-        """About how much is confirmed behind `after`; 0 if that is not known."""
+        """Estimate the size of the committed log that follows `after`. Return 0 if it is unknown."""
         ...
 
     def newest(self) -> Bookmark:
-        """The newest confirmed entry."""
+        """Return the position of the newest committed entry."""
         ...
 
     async def has(self, position: Bookmark) -> bool:
-        """Whether this is a place of the log, as far as that can still be told."""
+        """Return whether `position` is in this log's history, as far as that can still be determined."""
         ...
 
 
 class Ground(Protocol):
-    """What an uploader stands on: the clock, chance, and where blocking work is done."""
+    """The clock, randomness and threads that an uploader uses."""
 
     def now(self) -> float:
-        """Seconds on a clock that never goes back."""
+        """Return the time in seconds on a monotonic clock."""
         ...
 
     def jitter(self) -> float:
-        """A random number from 0 to 1."""
+        """Return a random number from 0 to 1."""
         ...
 
     def nonce(self) -> str:
-        """16 random hexadecimal digits."""
+        """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         ...
 
     async def work(self, job: Callable[[], T]) -> T:
-        """What `job` returns or raises, which is run where it holds up nobody."""
+        """Run a blocking job off the event loop, and return its result or raise its error."""
         ...
 
 
@@ -83,10 +84,13 @@ class Watcher(Protocol):
 
 
 class Uploader:
-    """One database's uploads, on one event loop. on_held is told every newer entry that is held, in order.
+    """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry,
+    in order.
 
-    gap: set when the source does not have what follows the log that is held, a few times in a row: it may be that those
-    who have it do not answer now. foreign: the archive's newest entry if the source never had it, see `may_change`.
+    Attributes:
+        gap: Set once the source has lacked the continuation of the archived log several times in a row. One
+            failure is not enough, because the followers that have it may be briefly unreachable.
+        foreign: The archive's newest entry, if it is not in the source's history. See `may_change`.
     """
 
     def __init__(
@@ -102,14 +106,17 @@ class Uploader:
         self._last_us = self._lacked = 0
 
     def committed(self, size: int) -> None:
-        """More is confirmed, `size` bytes of pieces. Costs next to nothing."""
+        """Record that another `size` bytes of log chunks are committed.
+
+        This is cheap enough for every commit.
+        """
         before = self.core.next_at()
         self.core.committed(size, self._ground.now())
         if self.core.next_at() != before:
             self._wake.set()
 
     def state(self) -> UploadState:
-        """How uploads stand."""
+        """Return the status of the uploads, including any conflict with the archive's history."""
         state = self.core.state(self._ground.now())
         if self.foreign is None:
             return state
@@ -139,8 +146,10 @@ class Uploader:
         self._wake.set()
 
     async def run(self) -> None:
-        """Uploads what is due, for ever. Whatever the store raises becomes the state's problem; ends by being
-        cancelled."""
+        """Run uploads as they become due, until cancelled.
+
+        An error of the store is reported in the status.
+        """
         while True:
             self._wake.clear()
             await self.step()
@@ -149,9 +158,10 @@ class Uploader:
             await _set_within(self._wake, seconds)
 
     async def flush(self, position: Bookmark, seconds: float) -> None:
-        """Returns once everything up to the confirmed entry `position` is held; `run` does the work.
+        """Wait until `run` has archived the log up to the committed entry `position`.
 
-        Raises `Unreachable` with the state's problem after `seconds`, or at once if the archive has another history.
+        Raises `Unreachable` with the current problem after `seconds`, or at once if the archive has another
+        history.
         """
         end = self._ground.now() + seconds
         while not self.core.covers(position):
@@ -168,7 +178,7 @@ class Uploader:
             await _set_within(self._moved, left)
 
     async def step(self) -> None:
-        """Does what is due now, one attempt at most."""
+        """Make at most one attempt, if one is due."""
         todo = self.core.begin(self._ground.now())
         if todo is None:
             return
@@ -182,12 +192,13 @@ class Uploader:
             self._moved.set()
 
     async def _attempt(self, todo: Look | Cut) -> str:
-        """What went wrong, "" if nothing did."""
+        """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
         is_fresh = self._ground.now() - self._inspected_at < _FRESH_SECONDS
         self._inspected_at = -math.inf
         try:
             if isinstance(todo, Cut) and not self._source.waiting_bytes(todo.after):
-                self.core.uploaded(todo.after, None, 0, drained=True)  # counted after a flush had uploaded it
+                # a flush uploaded these bytes before they were counted
+                self.core.uploaded(todo.after, None, 0, drained=True)
                 return ""
             if isinstance(todo, Look) or (
                 not is_fresh and await self._ground.work(partial(self._has_others, todo.after))
@@ -219,13 +230,17 @@ class Uploader:
             self.watcher.inspected(found)
 
     def _find(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
-        """The last whole entry that is held, and where the log that is held ends: inside a large one perhaps."""
+        """Return the last complete archived entry and the archived log's end, which may be inside a large
+        entry.
+
+        An empty archive is bootstrapped first.
+        """
         if held is not None:
             self._last_us = held.last_us
-            if held.chain.steps:  # who wrote that may have ended before it was durable
+            if held.chain.steps:  # the segment's uploader may have died before it was durable
                 self._archive.store.sync(str(held.chain.steps[-1].segment))
             return held.newest.bookmark, held.chain.end
-        # A fork's archive begins before its log does, so what has none is no fork.
+        # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
         run = Run(self._ground.nonce(), self._ground.now)
         begun = self._archive.found(run).state.bookmark
         return begun, begun
@@ -237,7 +252,7 @@ class Uploader:
             except Corrupt:
                 if self.core.held in (None, todo.after):
                     raise
-                # What it is inside of came to nothing.
+                # The partly uploaded entry is not in the log, so continue from the last complete entry.
                 todo = msgspec.structs.replace(todo, after=self.core.held)
                 found, drained = await self._chunks(todo)
         except Corrupt:
@@ -263,9 +278,10 @@ class Uploader:
         return chunks, self._archive.append(after, chunks)
 
     async def _chunks(self, todo: Cut) -> tuple[list[bytes], bool]:
-        """Pieces for one segment, and whether these are all that was confirmed when this began.
+        """Return the log chunks for one segment, and whether they include all that was committed at the
+        start.
 
-        No more than that: writers may go on for ever, and what is read waits here meanwhile.
+        Reading stops there, because writes may never pause, and the chunks already read would wait meanwhile.
         """
         chunks: list[bytes] = []
         position, size, end = todo.after, 0, self._source.newest()
@@ -275,7 +291,7 @@ class Uploader:
             except Unreachable:
                 if not chunks:
                     raise
-                return chunks, False  # what there is so far is worth a segment
+                return chunks, False  # upload the log chunks that were read so far
             if not more:
                 return chunks, True
             chunks += more
@@ -287,10 +303,11 @@ class Uploader:
 
 
 def until_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
-    """The first of these pieces, none with a time below that of the one before: a segment has no others.
+    """Return the leading log chunks whose timestamps do not decrease, because timestamps in a segment never
+    do.
 
-    If the first of them is itself behind `last_us`, the time of what is held, only its entry: so that the name of a
-    segment shows it.
+    If the first chunk is older than `last_us`, the last archived timestamp, return only that chunk's entry.
+    The segment's name then shows that the clock was set back.
     """
     headers = [decode_header(chunk)[0] for chunk in chunks]
     was_set_back = headers[0].time_us < last_us
