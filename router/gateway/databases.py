@@ -1,4 +1,4 @@
-"""The databases of a running system, as the HTTP API asks for them."""
+"""Gives the HTTP API access to the databases of a running cluster."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raylite.router.query.router import Router
 
 
 class GatewayDatabases:
-    """`Databases` and `Management` of one event loop, asked from one region.
+    """Implements `Databases` and `Management` for one event loop and one client region.
 
-    A database that is awake is found without the registry, which is so on no query's path.
+    The route of an awake database is cached, so the registry is not on the path of its queries.
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
@@ -32,12 +32,12 @@ class GatewayDatabases:
     # Databases
 
     async def find(self, name: str) -> Target:
-        """See `Databases`."""
+        """Return the database with this name or id. Only a database without a cached route needs a lookup."""
         known = self._runtime.routing.known(name) or await self._learn(name)
         return Target(self._router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
-        """The id of the database of this id, or name; raises `DatabaseNotFound`, or `Unreachable`."""
+        """Return the id of the database with this name or id. Raises `DatabaseNotFound` or `Unreachable`."""
         return (self._runtime.routing.known(name) or await self._learn(name)).database_id
 
     async def _learn(self, name: str) -> DatabaseEntry:
@@ -47,7 +47,11 @@ class GatewayDatabases:
         return entry
 
     def _router(self, name: str, database_id: str) -> Router:
-        """One for each of the databases asked for last: it remembers which texts read, and what was seen."""
+        """Return a database's router.
+
+        The most recently used routers are cached, because a router remembers which statements only read, and
+        which positions it has seen.
+        """
         router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(name, self._region, self._caller, self._caller, self._runtime.settings.config)
@@ -59,38 +63,38 @@ class GatewayDatabases:
     # Management
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
-        """See `Management`."""
+        """Create a database. See `Management.create`."""
         with handles.changing(name):
             return await _registry(limits.START_SECONDS).create(
                 name, location_hint, self._region, replication
             )
 
     async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
-        """See `Management`."""
+        """Return one page of the list of databases. See `Management.page`."""
         return await fetch_page(handles.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """See `Management`."""
+        """Return a database's catalogue entry. See `Management.lookup`."""
         return await _registry().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
-        """See `Management`."""
+        """Return a handle for a database. See `Management.open`."""
         return open_handle(self._runtime, await self.lookup(name), self._region)
 
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
-        """See `Management`."""
+        """Change a database's read replication. See `Management.replicate`."""
         known = await self.lookup(name)
         with handles.changing(known.name):
             return await _registry(limits.START_SECONDS).replicate(known.name, replication, known.database_id)
 
     async def delete(self, name: str) -> None:
-        """See `Management`."""
+        """Delete a database. See `Management.delete`."""
         known = await self.lookup(name)
         with handles.changing(known.name):
             await _registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """See `Management`."""
+        """Recover a deleted database. See `Management.undelete`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         with handles.changing(new_name or name):
             return await _registry(seconds).undelete(name, new_name)

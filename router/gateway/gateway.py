@@ -1,4 +1,4 @@
-"""The HTTP API as an actor: uvicorn and the application on the actor's own event loop (docs/guides/http-api.md)."""
+"""The gateway actor, which runs uvicorn and the HTTP API on its own event loop (docs/guides/http-api.md)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ _LISTEN_ADVICE: Final = (
 
 
 class Gateway:
-    """Listens from its start until it is drained; what keeps it from listening is tried again, and told by `up`."""
+    """An actor that serves the HTTP API until it is drained.
+
+    If it cannot listen, it retries, and `up` reports why.
+    """
 
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
         self.name, self.listen, self.settings = name, listen, settings
@@ -47,7 +50,10 @@ class Gateway:
         self._work = asyncio.get_running_loop().create_task(self._run())
 
     async def up(self, listen: Listen) -> str:
-        """The URL where it listens; raises `Unreachable` if it cannot, `NotAllowed` if it listens otherwise."""
+        """Wait until the gateway listens, and return its URL.
+
+        Raises `Unreachable` if it cannot listen, or `NotAllowed` if its settings differ from `listen`.
+        """
         if listen != self.listen:
             raise NotAllowed(
                 f"a second gateway with different settings on port {listen.port} of the same node",
@@ -64,13 +70,13 @@ class Gateway:
 
     @property
     def url(self) -> str:
-        """Where it listens."""
+        """The URL at which the gateway listens."""
         kind = "https" if self.listen.certificate else "http"
         host = f"[{self.listen.host}]" if ":" in self.listen.host else self.listen.host
         return f"{kind}://{host}:{self.listen.port}"
 
     async def drain(self) -> None:
-        """Takes no new connection, and returns once all requests are answered, or after a while."""
+        """Stop accepting connections, and wait for up to `DRAIN_SECONDS` for the requests in flight."""
         if self._server is not None:
             self._server.should_exit = True
         else:
@@ -91,7 +97,7 @@ class Gateway:
         await draining
 
     async def status(self) -> ActorStatus:
-        """How it is."""
+        """Return the gateway's state, and the reason if it cannot listen."""
         serves = self._server is not None and self._server.started
         state = "draining" if self._drains else "serving" if serves else "starting"
         problems = (f"{self._problem}. {_LISTEN_ADVICE}",) if self._problem else ()
@@ -115,7 +121,7 @@ class Gateway:
             await asyncio.sleep(limits.LOOK_SECONDS)
 
     async def _serve(self, bound: socket.socket) -> None:
-        """Serves until it is drained."""
+        """Serve requests on the socket until the gateway is drained."""
         listen = self.listen
         anyone = AnyoneMay() if listen.insecure else None
         data = node_directory(self.settings.data_dir, self.settings.virtual)
@@ -148,16 +154,20 @@ def _configuration(application: ASGIApp, listen: Listen) -> uvicorn.Config:
 
 
 def _bound(listen: Listen) -> socket.socket:
-    """A socket that listens; raises OSError."""
+    """Return a listening socket. Raises `OSError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     return socket.create_server((listen.host, listen.port), family=family, backlog=_BACKLOG)
 
 
 async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
-    """The URLs of gateways that listen so, on this node or on every live storage node; started where there is none.
+    """Ensure that a gateway runs on this node, or on every live storage node, and return the gateways' URLs.
 
-    listen: its region may be "": then it is each node's own. Raises `NotAllowed` for an address that others reach
-    without any token, or where a gateway listens otherwise, and `Unreachable` if one cannot listen.
+    If `listen.region` is empty, each gateway uses the region of its node.
+
+    Raises:
+        NotAllowed: Other machines could connect without a token, or a gateway with other settings has the
+            port.
+        Unreachable: A gateway cannot listen.
     """
     if listen.insecure and not _is_loopback(listen.host):
         raise NotAllowed(
@@ -172,7 +182,7 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
 
 
 async def stop(port: int, *, every_node: bool = False) -> list[str]:
-    """Ends the gateways at that port, on this node or on all, once they have answered; their names."""
+    """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
     own = {gateways.gateway_name(node.id, port) for node in await _nodes(every_node=every_node)}
     found = [one for one in await gateways.all_names() if one in own]
     await asyncio.gather(*map(gateways.stop, found))

@@ -1,4 +1,4 @@
-"""The HTTP API of a running system as an ASGI application, for a gateway or any server (docs/guides/http-api.md)."""
+"""The HTTP API of a running cluster as an ASGI application, for a gateway or any server (docs/guides/http-api.md)."""
 
 from __future__ import annotations
 
@@ -45,12 +45,18 @@ async def hosted(
     authorizer: Authorizer | None = None,
     is_stopping: Callable[[], bool] = lambda: False,
 ) -> AsyncGenerator[ASGIApp]:
-    """The application on this event loop, for a while.
+    """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
-    region: from which databases are asked; spool: a folder for its files on their way, and nobody else's; rate:
-    requests a second that one caller may make, 0.0 for any number;
-    authorizer: who decides instead of the system's tokens. Beside the API it answers `/health`, always, `/ready`, with
-    503 while it cannot tell where databases are, and `/metrics` for Prometheus. is_stopping: see `application`.
+    The application has three routes besides the API. `/health` always succeeds, `/ready` responds with 503
+    while the process receives no route updates, and `/metrics` is for Prometheus.
+
+    Args:
+        settings: The cluster's settings.
+        region: The region whose nearest replicas serve session reads.
+        spool: A directory for import and export files, which nothing else may use.
+        rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+        authorizer: Custom access control, which replaces raylite's API tokens.
+        is_stopping: See `application`.
     """
     runtime = Runtime(settings)
     databases = GatewayDatabases(runtime, region)
@@ -121,7 +127,7 @@ async def _tokens() -> list[Token]:
 
 
 async def _metrics() -> list[Metric]:
-    """Of all actors that answer."""
+    """Collect the metrics of all actors that respond."""
     overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
     asked = [remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors]
     answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -129,7 +135,7 @@ async def _metrics() -> list[Metric]:
 
 
 def exposition(metrics: Iterable[Metric]) -> str:
-    """These in the text format that Prometheus reads."""
+    """Format metrics in Prometheus's text exposition format."""
     lines: list[str] = []
     for name, number, tags in sorted(metrics, key=itemgetter(0)):
         labels = ",".join([f'{key}="{value}"' for key, value in tags.items()])

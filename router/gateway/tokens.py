@@ -1,4 +1,4 @@
-"""Makes, lists and revokes tokens of the HTTP API."""
+"""Creates, lists and revokes the tokens of the HTTP API."""
 
 from __future__ import annotations
 
@@ -30,10 +30,18 @@ _DAY_US = 86_400 * 1_000_000
 
 
 async def create(name: str, scope: Scope, database: str = "", days: float = 0.0) -> tuple[Token, str]:
-    """A new token, and its text, which is stored nowhere. database: the only one that it is for, "" for all.
+    """Create a token. Return it with its secret text, which is not stored anywhere.
 
-    days: until it expires, 0.0 for never. Raises `ParameterError`, `NotAllowed` if its name is taken, or
-    `DatabaseNotFound`.
+    Args:
+        name: The token's name.
+        scope: The access that the token grants.
+        database: The only database for which the token is valid, or "" for all.
+        days: The time until the token expires, or 0.0 for never.
+
+    Raises:
+        ParameterError: The name or the lifetime is invalid.
+        NotAllowed: Another token has the name.
+        DatabaseNotFound: The database does not exist.
     """
     if not 0 <= days < float("inf"):
         raise ParameterError(
@@ -61,12 +69,15 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
 
 
 async def all_tokens() -> list[Token]:
-    """All of them, by name."""
+    """Return all tokens, sorted by name."""
     return await _registry().tokens()
 
 
 async def revoke(name: str) -> None:
-    """Ends the token of this name, in all gateways within a moment; raises `NotAllowed` if there is none."""
+    """Revoke a token.
+
+    Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
+    """
     with handles.changing(f"token {name!r}"):
         await _registry().revoke_token(name)
 

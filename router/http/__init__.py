@@ -1,1 +1,1 @@
-"""D1's wire protocols over HTTP: one ASGI application, which knows neither Ray nor how it is served."""
+"""D1's HTTP protocols as one ASGI application, which depends on neither Ray nor a particular server."""

@@ -1,4 +1,7 @@
-"""The ASGI application that speaks D1's protocols. Mount it anywhere; see docs/guides/moving-from-d1.md."""
+"""The ASGI application that serves D1's protocols.
+
+Any server can mount it (docs/guides/moving-from-d1.md).
+"""
 
 from __future__ import annotations
 
@@ -38,15 +41,17 @@ _ABOUT: Final = (
 
 
 class Application(FastAPI):
-    """As FastAPI, but that requests which cannot be understood get 400 here, as in Cloudflare's API, and not 422.
+    """A FastAPI application that documents status 400 for an invalid request, like Cloudflare's API, instead of 422.
 
-    first: routes that most requests are for; these pass nothing that only others need.
+    Attributes:
+        fast_routes: The busiest routes. They are matched first and bypass FastAPI's middleware, which they do
+            not need.
     """
 
     first: Sequence[Route] = ()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answers."""
+        """Handle one ASGI request."""
         for route in self.first if scope["type"] == "http" else ():
             match, found = route.matches(scope)
             if match is Match.FULL:
@@ -55,7 +60,7 @@ class Application(FastAPI):
         await super().__call__(scope, receive, send)
 
     def openapi(self) -> dict[str, Any]:
-        """The OpenAPI document."""
+        """Return the OpenAPI document, without FastAPI's 422 responses."""
         document = super().openapi()
         for methods in document["paths"].values():
             for one in methods.values():
@@ -70,12 +75,20 @@ def application(
     spool: Path,
     is_stopping: Callable[[], bool] = lambda: False,
 ) -> FastAPI:
-    """The application; the routers of `databases` must belong to the event loop that it runs on.
+    """Create the ASGI application.
 
-    spool: a folder for files on their way, which no other process uses; what is in it goes. The end of the
-    application's lifespan ends exports and imports and removes their files: who serves it without a lifespan, or
-    mounts it, enters `made.router.lifespan_context(made)`. Event streams end with the lifespan too, or earlier if
-    `is_stopping` returns true. A server waits for open responses before it ends the lifespan.
+    The end of the application's lifespan cancels exports and imports, removes their files, and ends event
+    streams. A caller that mounts the application, or serves it without a lifespan, must enter
+    `app.router.lifespan_context(app)`.
+
+    Args:
+        databases: Finds databases. Its routers must belong to the event loop that runs the application.
+        authorizer: Decides which requests may proceed.
+        management: Creates, changes and deletes databases.
+        spool: A directory for import and export files. No other process may use it, and its content is
+            deleted.
+        is_stopping: Ends event streams early once it returns true. A server waits for open responses before
+            it ends the lifespan.
     """
     counts = Counts()
     rest = Rest(databases, authorizer, management, counts, spool, is_stopping)
@@ -94,12 +107,12 @@ def application(
 
 
 async def _unrouted(request: Request, error: Exception) -> Response:
-    """No such path, or not with this method."""
+    """Respond to an unknown path, or to a method that the path does not support."""
     return failed(error)
 
 
 class Rest:
-    """All its endpoints, on one event loop."""
+    """All endpoints of Cloudflare's REST API for D1. An instance belongs to one event loop."""
 
     def __init__(
         self,
@@ -126,7 +139,7 @@ class Rest:
         self.router: APIRouter = endpoints.router
 
     async def close(self) -> None:
-        """Ends event streams, exports and imports, and removes their files."""
+        """End event streams, exports and imports, and remove their files."""
         self._is_closed = True
         self._exports.close()
         self._imports.close()

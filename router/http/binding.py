@@ -1,9 +1,11 @@
-"""The protocol between workerd's D1 binding and its service, under `/d1/{name or id}`, and miniflare's framing of it.
+"""The protocol between workerd's D1 binding and its service, served under `/d1/{name or id}`.
 
-workerd adds headers to what a binding sends, but nothing to its path: it can name the database in a header, too.
+miniflare's framing of the protocol is supported too. workerd can add headers to a binding's requests but
+cannot change their path, so a header can also name the database.
 
-Statements fail with status 200 and a single object, which is what the binding reads. Before that: 401 without leave,
-404 for an unknown database or path, 408 and 413 for a body that is slow or large.
+A failed statement gets status 200 and a single JSON object, because that is what the binding reads. A request
+that fails earlier gets 401 without permission, 404 for an unknown database or path, 408 for a slow body, or
+413 for a large one.
 """
 
 from __future__ import annotations
@@ -40,7 +42,13 @@ _DENIED: Final = (
 
 
 class Call(msgspec.Struct, frozen=True):
-    """What was called: the last part of its path, the form of its results, and the session's header if it has one."""
+    """What a binding's request asks for.
+
+    Attributes:
+        action: The last segment of the path.
+        results_format: The `resultsFormat` parameter of the URL.
+        token: The value of the session header, or None if the request has no session.
+    """
 
     action: str
     form: str
@@ -48,18 +56,18 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Binding:
-    """The protocol's routes."""
+    """The routes of the D1 binding's protocol, as an ASGI application."""
 
     def __init__(self, databases: Databases, authorizer: Authorizer, counts: Counts) -> None:
         self._databases, self._authorizer, self._counts = databases, authorizer, counts
 
     def routes(self) -> list[Route]:
-        """Where they are."""
+        """Return the routes, each of which has this object as its handler."""
         paths = ("/d1/{database}/{action}", "/d1/{database}", *[f"/{action}" for action in _ACTIONS])
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
-        """Answers, as an ASGI application."""
+        """Handle one ASGI request."""
         response = await self._serve(Request(scope, receive, send))
         await response(scope, receive, send)
 
@@ -73,7 +81,7 @@ class Binding:
             return _json(failure(rejected.text), rejected.status)
 
     async def _target(self, request: Request) -> tuple[Target, bool]:
-        """The database, and whether it may be written to."""
+        """Return the request's database, and whether the client may write to it."""
         name = request.path_params.get("database") or request.headers.get(DATABASE, "")
         try:
             leave, may_write = await leave_to_query(self._authorizer, bearer(request), name)
@@ -113,7 +121,10 @@ class Binding:
 
 
 def call_of(request: Request) -> Call:
-    """What is called; miniflare names it in a header, and prefixes the others. Raises `Rejected`."""
+    """Parse a request's path and headers. Raises `Rejected` if they are invalid.
+
+    miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
+    """
     framed = request.headers.get(_FRAMED)
     path, parameters = request.scope["path"], request.scope["query_string"].decode("latin-1")
     if framed is not None:

@@ -1,4 +1,4 @@
-"""Runs one request's statements in the session of its bookmark, and answers as D1's binding reads."""
+"""Runs one request's statements in the session of its bookmark, and formats the results for D1's binding."""
 
 from __future__ import annotations
 
@@ -17,11 +17,15 @@ from raylite.router.http.requests import Group
 
 
 class Conversation:
-    """One request's part in a session. constraint: its bookmark or D1's words, None if it has no session.
+    """A session that lasts for one HTTP request.
 
-    may_write: whether its caller may.
+    Args:
+        target: The database.
+        constraint: A bookmark, `first-primary` or `first-unconstrained`. None if the request has no session.
+        may_write: Whether the client is allowed to write.
 
-    Raises `BookmarkError` for a constraint that is neither.
+    Raises:
+        BookmarkError: The constraint is invalid.
     """
 
     def __init__(self, target: Target, constraint: str | None, *, may_write: bool = True) -> None:
@@ -29,16 +33,20 @@ class Conversation:
         self._asker = session_of(target, constraint, Dialect.D1, may_write=may_write)
 
     async def ask(self, groups: Sequence[Group]) -> Asked:
-        """Runs all in one transaction, or a statement that is alone by itself; raises the query's error."""
+        """Run the statements in one transaction, or a lone statement without one.
+
+        Raises the query's error.
+        """
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = Mode.RUN if len(statements) == 1 and not _may_keep_rows(statements[0]) else Mode.BATCH
         return await self._asker.ask(mode, statements, None)
 
     @property
     def bookmark(self) -> str:
-        """What the session has seen by now, errors included; "" without a session.
+        """The session's current bookmark, which a failed query also advances. Empty if there is no session.
 
-        Or what has its next request go to the primary, if nobody can say whether this one took effect.
+        If the outcome of a write is unknown, this is `first-primary`, so that the client's next request goes
+        to the primary.
         """
         if not self._has_session:
             return ""
@@ -53,7 +61,10 @@ def session_of(target: Target, constraint: str | None, dialect: Dialect, *, may_
 
 
 def _may_keep_rows(statement: Statement) -> bool:
-    """Whether it may be OR FAIL, which keeps the rows before the one that fails: in D1 nothing of it stays."""
+    """Return whether the statement may use OR FAIL.
+
+    After a failure, SQLite keeps the rows that such a statement has already changed, but D1 keeps none.
+    """
     return "FAIL" in statement.sql.upper()
 
 
@@ -72,7 +83,10 @@ _MANY_BYTES: Final = 80_000
 
 
 def weight(asked: Asked) -> int:
-    """About how many bytes its answer has; much for many cells, which nobody looks at for this."""
+    """Estimate the size of a query's JSON response.
+
+    For a result with many cells, the values are not inspected.
+    """
     results = asked.answer.results
     named = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
     if named > _MANY_BYTES:
@@ -83,7 +97,7 @@ def weight(asked: Asked) -> int:
 
 
 def entries(asked: Asked, groups: Sequence[Group], form: str) -> list[dict[str, object]]:
-    """One success a group, with the rows of its last statement and the changes of all of them."""
+    """Return one D1 result for each group, with the rows of its last statement and the changes of all."""
     found: list[dict[str, object]] = []
     begin = 0
     for one in groups:
@@ -96,7 +110,7 @@ def entries(asked: Asked, groups: Sequence[Group], form: str) -> list[dict[str, 
 
 
 def failure(text: str) -> dict[str, object]:
-    """A failure, of one statement or of all: the binding looks at `error` alone."""
+    """Return the response body for a failed statement or batch. The binding reads only `error`."""
     return {"success": False, "error": text}
 
 
@@ -108,7 +122,10 @@ def _results(rows: Rows, form: str) -> object:
 
 
 def cell(value: Value) -> Cell:
-    """A blob is an array of numbers; as Python's a long one would take eight times its bytes."""
+    """Return a SQLite value in its JSON form, in which a blob is an array of numbers.
+
+    A long blob is encoded here, because a Python list would need eight times its size in memory.
+    """
     if not isinstance(value, bytes):
         return value
     if len(value) <= _PART_BYTES:

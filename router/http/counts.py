@@ -1,6 +1,7 @@
-"""What was run by way of this process, counted by database, hour and text: for `wrangler d1 info` and `insights`.
+"""Statistics of the queries that this process has served, for `wrangler d1 info` and `insights`.
 
-One table with a bound: of the texts that have not run for longest nothing is known any more.
+They are kept by database, hour and SQL in a table of limited size, which drops the least recently run
+statement.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ HOUR_SECONDS: Final = 3600
 
 
 class Counted(msgspec.Struct, frozen=True):
-    """Runs of one text. writes: those that wrote; sums over all of them: milliseconds and rows."""
+    """Totals over the runs of a statement. `writes` counts the runs that changed the database."""
 
     runs: int = 0
     writes: int = 0
@@ -34,18 +35,18 @@ class Counted(msgspec.Struct, frozen=True):
 
 
 Key = tuple[str, int, str]
-"""A database's id, the hour as seconds since 1970, the text."""
+"""A database id, the start of an hour as Unix time, and the SQL."""
 
 
 class Counts:
-    """The table. now: seconds since 1970."""
+    """A bounded table of query statistics. `now` returns the Unix time in seconds."""
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self._now = now
         self._held: OrderedDict[Key, Counted] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
-        """These have run now."""
+        """Record statements that have just run, with their results."""
         hour = int(self._now()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.REMEMBERED_TEXT_CHARACTERS])
@@ -54,14 +55,20 @@ class Counts:
                 self._held.popitem(last=False)
 
     def by_text(self, database_id: str, first: float, last: float) -> dict[tuple[str, str], Counted]:
-        """Of the hours between these times, each whole, by database and text. database_id: "" for all."""
+        """Return the totals by database id and SQL, over every hour that overlaps the time range.
+
+        An empty `database_id` selects all databases.
+        """
         found: dict[tuple[str, str], Counted] = {}
         for (database, _, text), one in self._between(database_id, first, last):
             found[database, text] = found.get((database, text), Counted()) + one
         return found
 
     def by_hour(self, database_id: str, first: float, last: float) -> dict[int, Counted]:
-        """The same of each hour."""
+        """Return the totals of each hour that overlaps the time range.
+
+        An empty `database_id` selects all databases.
+        """
         found: dict[int, Counted] = {}
         for (_, hour, _), one in self._between(database_id, first, last):
             found[hour] = found.get(hour, Counted()) + one

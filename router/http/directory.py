@@ -1,4 +1,4 @@
-"""Databases are made, listed, shown, changed and removed."""
+"""The REST endpoints that create, list, describe, update, delete and undelete databases."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ class DatabaseList(Answered[list[DatabaseSummary]]):
 
 
 class Directory:
-    """The endpoints."""
+    """The REST endpoints that manage databases."""
 
     def __init__(self, management: Management) -> None:
         self._management = management
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds them."""
+        """Register the endpoints that manage databases."""
         shown, seen = Answered[Database], Rule(Scope.READ)
         updated = Rule(Scope.ADMIN, "update")
         endpoints.add("GET", DATABASES, self.list_databases, seen, DatabaseList)

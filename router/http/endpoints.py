@@ -1,4 +1,4 @@
-"""Where Cloudflare's endpoints are added to, each with what it asks of its callers and how it may answer."""
+"""Registers the endpoints of Cloudflare's REST API, each with its access rule and its OpenAPI responses."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Endpoint = Callable[..., Coroutine[Any, Any, Response]]
 
 
 class Endpoints:
-    """Collects them in `router`."""
+    """Collects guarded REST endpoints in the FastAPI router `router`."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
@@ -56,12 +56,18 @@ class Endpoints:
         bytes_in: str = "",
         bytes_out: str = "",
     ) -> None:
-        """One more; the endpoint's name is its operation id.
+        """Register an endpoint.
 
-        The first paragraph of the endpoint's docstring is the OpenAPI summary, and the rest is the description.
-
-        result: its answer, None if that is no JSON; signed: whoever knows its URL may; bytes_in, bytes_out: the content
-        type of a body, or an answer, that is no JSON.
+        Args:
+            method: The HTTP method.
+            path: The path below `BASE`.
+            endpoint: The handler. Its name is the OpenAPI operation id. The first paragraph of its docstring
+                is the summary, and the rest is the description.
+            rule: The access that the endpoint requires.
+            result: The model of the response, or None if the response is not JSON.
+            signed: Whether knowing the URL grants access, without a token.
+            request_media_type: The content type of a request body that is not JSON.
+            response_media_type: The content type of a response that is not JSON.
         """
         responses: dict[int | str, dict[str, Any]] = {
             status: {"model": Failed, "description": text} for status, text in _FAILURES.items()

@@ -1,8 +1,14 @@
-"""The envelope around every answer of Cloudflare's API, and errors with its statuses and codes.
+"""The JSON envelope of every response of Cloudflare's API, and the status and code of each error.
 
-200: done. 400: refused, nothing was applied. 401, 403: no leave. 404: no such thing. 408, 413: the body. 424: nobody
-can say whether the write took effect, or its answer is gone; clients repeat 408, 409, 429 and 5xx by themselves, and
-this must not be repeated so. 429, 503: certainly not run, try again. 500: damage.
+- 200: The request succeeded.
+- 400: The request was rejected, and nothing was applied.
+- 401, 403: Access was denied.
+- 404: The resource does not exist.
+- 408, 413: The body was too slow or too large.
+- 424: The write's outcome is unknown, or its response was lost. Clients automatically retry 408, 409, 429 and
+5xx, and must not retry this.
+- 429, 503: The request did not run, and can be retried.
+- 500: Data is corrupt.
 """
 
 from __future__ import annotations
@@ -69,13 +75,13 @@ class Failed(BaseModel):
 
 
 def answered(result: object, headers: Mapping[str, str] | None = None, **more: object) -> Response:
-    """The answer with this result."""
+    """Return a response with status 200 and `result` in the envelope."""
     content: dict[str, object] = {"success": True, "result": result, "errors": [], "messages": [], **more}
     return _json(content, 200, headers)
 
 
 def failed(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
-    """The answer to a request that ended with an error that is known here; raises any other."""
+    """Return the error response for one of `EXPECTED_ERRORS`. Any other error is raised again."""
     status, code, text = meaning(error)
     message = {"code": code, "message": printable(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
@@ -83,16 +89,19 @@ def failed(error: Exception, headers: Mapping[str, str] | None = None) -> Respon
 
 
 def printable(text: str) -> str:
-    """The text as UTF-8 can have it: a request may name what has lone surrogates."""
+    """Replace lone surrogates, which UTF-8 cannot encode.
+
+    An error message may quote them from the request.
+    """
     return text.encode(errors="replace").decode()
 
 
 KNOWN: Final = (Rejected, Refused, RequestValidationError, HTTPException, Error)
-"""What `failed` takes."""
+"""The exception types that `error_response` accepts."""
 
 
 def meaning(error: Exception) -> tuple[int, int, str]:
-    """Status, code and text."""
+    """Return the HTTP status, the Cloudflare API code and the message for an error."""
     match error:
         case Rejected():
             return error.status, error.code or _CODES.get(error.status, INVALID), error.text

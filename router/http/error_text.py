@@ -1,6 +1,6 @@
-"""Errors in D1's words: `<message>[ at offset N]: SQLITE_<PRIMARY>[ (extended: SQLITE_<EXTENDED>)]`.
+"""Formats errors as D1 does: `<message>[ at offset N]: SQLITE_<PRIMARY>[ (extended: SQLITE_<EXTENDED>)]`.
 
-What D1 has no text for keeps raylite's own, which says whether a write can have taken effect.
+An error that D1 does not have keeps raylite's message, which says whether a write can have taken effect.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NO_TRANSACTION: Final = (
 
 
 class Refused(Exception):
-    """A request that D1 refuses before it runs anything, in the words that the caller gets."""
+    """A request that D1's rules reject before any statement runs. The message is sent to the client."""
 
 
 def query_error_text(error: Error) -> str:
@@ -64,7 +64,9 @@ def error_text(error: Error) -> str:
 
 
 def without_paths(text: str) -> str:
-    """The text, with the last name alone of each of this machine's files: the rest is nobody's business."""
+    """Reduce each absolute path in a message to its file name, so that clients do not learn the server's
+    directories.
+    """
     return _PATH.sub(r"\1", text)
 
 

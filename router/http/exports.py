@@ -1,7 +1,7 @@
-"""`export`: a database as SQL, in a file that is fetched once it is whole.
+"""The `export` endpoint, which writes a database to a SQL file that the client then downloads.
 
-An export that nobody asks about for a minute is given up. Its file stays for an hour after it was last asked for; one
-that was fetched makes room for others before that.
+An export is cancelled if it is not polled for a minute. A finished file is kept for an hour after its last
+use. Once it has been downloaded, it can be evicted earlier to free space for other files.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _FILES: Final = "/d1-exports"
 
 
 class Export:
-    """One export. fetched: whether its file was sent."""
+    """One export, with its job and its file. `is_downloaded` is true once the file has been sent."""
 
     def __init__(self, entry: DatabaseEntry, path: Path, job: Job[Exported], spool: Spool) -> None:
         self.entry, self.path, self.job, self._spool = entry, path, job, spool
@@ -42,34 +42,34 @@ class Export:
 
     @property
     def busy(self) -> bool:
-        """Never: what nobody waits for is not needed."""
+        """Always false, because an export that no client waits for can be cancelled."""
         return False
 
     @property
     def spare(self) -> bool:
-        """Once its file was fetched."""
+        """Whether the export may be evicted, which it may once its file has been downloaded."""
         return self.fetched
 
     @property
     def seconds(self) -> float:
-        """How long its file waits to be fetched, or it for questions."""
+        """How long a finished export waits for its download, or an unfinished one for the next poll."""
         return limits.HTTP_FILE_SECONDS if self.job.status == "complete" else limits.HTTP_POLL_SECONDS
 
     def drop(self) -> None:
-        """Stops it and removes its file."""
+        """Cancel the export and remove its file."""
         self.job.task.cancel()
         self.job.task.add_done_callback(lambda _: self._spool.remove(self.path))
 
 
 class Exports:
-    """The endpoint, and where the files are fetched."""
+    """The endpoints that start, poll and download exports."""
 
     def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
         self._kept: Kept[Export] = Kept("export", "Start a new export.")
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds them."""
+        """Register the export endpoints."""
         rule = Rule(Scope.READ, _ACT, refusals_only=True)
         endpoints.add("POST", f"{DATABASE}/export", self.export_database, rule, Answered[ExportState])
         endpoints.add(
@@ -77,7 +77,7 @@ class Exports:
         )
 
     def close(self) -> None:
-        """Drops all."""
+        """Cancel all exports and remove their files."""
         self._kept.clear()
 
     async def export_database(
@@ -104,7 +104,7 @@ class Exports:
         if found.job.status != "complete":
             raise Rejected(404, "the export is still running or has failed. Poll the export for its status.")
 
-        async def fetched() -> None:  # on the event loop: a function would run on a thread
+        async def fetched() -> None:  # async, because Starlette would run a plain function on a thread
             found.fetched = True
 
         return FileResponse(
@@ -133,7 +133,7 @@ class Exports:
         return self._kept.add(lambda: Export(entry, path, self._spool.begin(work), self._spool))
 
     async def _place(self) -> Path:
-        """Of a new file; those that were fetched give way to it if they must."""
+        """Return a path for a new export file. If the spool is full, evict the downloaded exports first."""
         try:
             return await self._spool.place()
         except Overloaded:

@@ -1,4 +1,4 @@
-"""What stands before the application: how many requests are under way, and how many one caller may make."""
+"""Admission control for the HTTP API: limits on requests in flight, on request rates and on browser origins."""
 
 from __future__ import annotations
 
@@ -40,14 +40,23 @@ _TOO_OFTEN: Final = "this client has exceeded the gateway's rate limit. Nothing 
 
 
 class Gate:
-    """An ASGI application before another one. rate: requests a second that one caller may make, 0.0 for any number.
+    """ASGI middleware that admits or rejects each request.
 
-    A caller is who sends the same Authorization header, or without one the same address; it has at most half of the
-    places. `/health` needs none, and an event stream returns its place when it begins, because streams have their own
-    limit. What a browser sends for a page of another site is refused: it needs no token where
-    none is asked for, and its user knows nothing of it. local: none is asked for, so a request must name this very
-    machine, and come from no page of another.
-    Refusals have the fields of both protocols, the binding's and Cloudflare's API.
+    A client is identified by its Authorization header, or else by its address. One client may use at most
+    half of the request slots. `/health` is admitted without a free slot. An event stream releases its slot
+    when it begins, because streams have their own limit.
+
+    A browser's request from a page of another site is rejected. On a gateway without tokens, such a page
+    could otherwise run queries without its user's knowledge.
+
+    The body of a rejection has the fields of both the binding's protocol and Cloudflare's API.
+
+    Args:
+        application: The ASGI application to protect.
+        rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+        max_requests: The number of request slots.
+        local: Whether the gateway runs without tokens. A request must then name a loopback host, and must not
+            come from a page of another origin.
     """
 
     def __init__(
@@ -65,7 +74,7 @@ class Gate:
         self._held = Counter[str]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answers, or hands on."""
+        """Reject the request, or pass it to the application."""
         if scope["type"] != "http":
             await self._application(scope, receive, send)
             return
@@ -80,7 +89,7 @@ class Gate:
         has_begun, place = False, ExitStack()
 
         async def sent(message: Message) -> None:
-            """Counts it while its caller takes it."""
+            """Send a message, and count its body against the client's buffered bytes until it is sent."""
             if message["type"] == "http.response.start" and _is_event_stream(message):
                 place.close()
             size = len(message.get("body", b""))
@@ -93,7 +102,10 @@ class Gate:
                     del self._held[caller]
 
         async def sent_in_parts(message: Message) -> None:
-            """Before each the server waits until the caller has taken most of those before it."""
+            """Send a body in parts.
+
+            Before each part, the server waits until the client has read most earlier ones.
+            """
             nonlocal has_begun
             body: bytes = message.get("body", b"")
             for at in range(0, len(body) - _PART_BYTES, _PART_BYTES):
@@ -110,11 +122,10 @@ class Gate:
         place.callback(self._count, caller, -1)
         try:
             await self._application(scope, receive, sent)
-        except (
-            TimeoutError
-        ):  # nobody reads the answer: its place is for others, and uvicorn ends the connection
+        except TimeoutError:  # The client stopped reading. Free its slot; uvicorn closes the connection.
             return
-        except asyncio.CancelledError:  # the server ends, and would say 500, which clients repeat
+        # The server is stopping. It would respond with 500, which clients retry.
+        except asyncio.CancelledError:
             if has_begun:
                 raise
             await _refused(UNCERTAIN_STATUS, _STOPPED)(scope, receive, send)
@@ -150,9 +161,10 @@ def _is_event_stream(start: Message) -> bool:
 
 
 def _is_local(headers: Headers) -> bool:
-    """Whether this was sent to loopback by name, and by no page that came from elsewhere.
+    """Return whether a request names a loopback host, and does not come from a page of another origin.
 
-    A name that leads here only now was another machine's when its page was loaded (DNS rebinding).
+    Other host names are rejected even if they resolve to loopback now. They may have resolved to another
+    machine when the page was loaded (DNS rebinding).
     """
     host, origin = headers.get("host", ""), headers.get("origin")
     try:

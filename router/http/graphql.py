@@ -1,6 +1,6 @@
-"""The two questions that `wrangler d1 info` and `insights` ask in GraphQL, answered from what was counted here.
+"""Serves the two GraphQL queries of `wrangler d1 info` and `insights` from this gateway's query statistics.
 
-No GraphQL is understood beyond them: `limit` and `orderBy` are looked for in the text.
+This is not a GraphQL parser. Regular expressions find `limit` and `orderBy` in the query.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ _FIELDS: Final = {
 
 
 class Filter(msgspec.Struct, frozen=True):
-    """Of which database ("": of all) and hours; times as seconds since 1970."""
+    """The database and time range of a statistics query.
+
+    An empty `database` selects all. Times are Unix seconds.
+    """
 
     database: str
     first: float
@@ -49,13 +52,13 @@ class Filter(msgspec.Struct, frozen=True):
 
 
 class Graphql:
-    """The endpoint."""
+    """The GraphQL endpoint for query statistics."""
 
     def __init__(self, management: Management, guard: Guard, counts: Counts) -> None:
         self._management, self._guard, self._counts = management, guard, counts
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds it."""
+        """Register the GraphQL endpoint."""
         rule = Rule(None, most=limits.HTTP_GRAPHQL_BYTES, known=True)
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
 
@@ -98,7 +101,7 @@ def _filter(variables: Mapping[str, Any]) -> Filter:
 
 
 def _ordered(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
-    """As `orderBy` and `limit` in the text say; by duration, and all, if they do not."""
+    """Apply the query's `orderBy` and `limit`. By default, return all groups by descending total duration."""
     order, most = _ORDER.search(query), _LIMIT.search(query)
     kind, field, count, way = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
     ordered = sorted(

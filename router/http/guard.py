@@ -1,4 +1,4 @@
-"""What stands before each of Cloudflare's endpoints: leave, bounds of the body, errors in the envelope, the audit."""
+"""Wraps each REST endpoint with authorization, limits on the body, the error envelope and the audit log."""
 
 from __future__ import annotations
 
@@ -40,12 +40,17 @@ _LOGGER: Final = logging.getLogger(__name__)
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """What one endpoint asks of its callers.
+    """The access that an endpoint requires, and how its requests are audited.
 
-    scope: None if the endpoint itself calls `admit`, or needs no leave; known: it does so once it has the body,
-    which is read of known callers alone; act: what the audit line calls it, "" for
-    none; refusals_only: whether the endpoint itself writes the line of whoever has leave; most: bytes of the body, 0 if
-    the endpoint itself reads it; alternatives: other scopes that also admit a request.
+    Attributes:
+        scope: The required scope. None if the endpoint calls `Guard.admit` itself, or needs no permission.
+        audit_action: The action's name in the audit log, or "" if the endpoint is not audited.
+        audit_denials_only: Whether the guard audits only denied requests, because the endpoint audits the
+            others.
+        max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
+        needs_known_client: Whether the body is read only for a client that the authorizer knows. This is for
+            an endpoint that needs the body before it can call `Guard.admit`.
+        alternatives: Other scopes that also admit a request.
     """
 
     scope: Scope | None
@@ -64,18 +69,18 @@ class Whole(Request):
         self._whole = body
 
     async def body(self) -> bytes:
-        """It."""
+        """Return the buffered request body."""
         return self._whole
 
 
 class Guard:
-    """Lets requests through to endpoints."""
+    """Authorizes and audits the requests to REST endpoints, and turns their errors into responses."""
 
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
     def route(self, rule: Rule) -> type[APIRoute]:
-        """The class of a route of this rule."""
+        """Return a FastAPI route class that enforces `rule`."""
         answer = self._answer
 
         class Guarded(APIRoute):
@@ -90,9 +95,16 @@ class Guard:
         return Guarded
 
     async def admit(self, request: Request, scope: Scope, database: str, *alternatives: Scope) -> str:
-        """The database that is asked for from here on; raises `Rejected` without leave.
+        """Authorize a request, and return the name or id of the database that it must use from now on.
 
-        database: name or id, "" for what concerns all; alternatives: scopes to try if `scope` is denied.
+        Args:
+            request: The request, with its token.
+            scope: The required scope.
+            database: A name or id, or "" if the request concerns all databases.
+            alternatives: Scopes to try if `scope` is denied.
+
+        Raises:
+            Rejected: Access is denied.
         """
         token = bearer(request)
         for sufficient in (scope, *alternatives):
@@ -102,7 +114,7 @@ class Guard:
         raise Rejected(403, _NO_LEAVE) if token else Rejected(401, _NO_TOKEN)
 
     async def who(self, request: Request) -> str:
-        """The name of the caller, "" if it is not known by now."""
+        """Return the client's name for the audit log, or "" if its token is not known."""
         return await self._authorizer.who(bearer(request))
 
     async def _answer(self, request: Request, rule: Rule, handler: Handler) -> Response:
@@ -113,7 +125,8 @@ class Guard:
             outcome, refused = meaning(error)[2], meaning(error)[0] in _REFUSED
             response = failed(error)
         except Exception as error:
-            # A defect of raylite. Clients repeat a 500 by themselves, and this may have been a write.
+            # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
+            # write.
             _LOGGER.exception("internal error while handling an HTTP request")
             outcome = f"internal error ({type(error).__name__})"
             reason = f"the gateway had an {outcome}, and its log has the traceback"
@@ -124,7 +137,11 @@ class Guard:
         return response
 
     async def _run(self, request: Request, rule: Rule, handler: Handler) -> Response:
-        """The body is read only of those who may. Another database may get the name while it comes."""
+        """Authorize the request, and only then read its body and call the handler.
+
+        The handler gets the database that was authorized, because another database may take its name while
+        the body arrives.
+        """
         if rule.scope is not None:
             named = request.path_params.get("database", "")
             admitted = await self.admit(request, rule.scope, plain_name(named), *rule.alternatives)
@@ -144,7 +161,7 @@ class Guard:
 
 @contextlib.contextmanager
 def audited(who: str, act: str, database: str) -> Generator[None]:
-    """Writes the audit's line at the end of an act that outlives its request."""
+    """Write an audit record when the block exits. This is for an action that outlives its request."""
     outcome = _STOPPED
     try:
         yield
@@ -161,6 +178,9 @@ def _write(who: str, act: str, database: str, outcome: str) -> None:
 
 
 def _subject(request: Request) -> str:
-    """The database as the request names it; an endpoint that reads it from the body notes it in `request.state`."""
+    """Return the database as the request names it.
+
+    An endpoint that takes it from the body sets `request.state`.
+    """
     named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
     return printable(named[:_NAMED_CHARACTERS])

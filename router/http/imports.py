@@ -1,8 +1,8 @@
-"""`import`: a file is put here, and then applied by the database's primary in one transaction.
+"""The `import` endpoint. The client uploads a file, and the database's primary applies it in one transaction.
 
-A file has an hour to be put, and goes an hour after it was last asked for if nobody has it applied. An import that
-has begun goes on to its end, asked for or not, and is remembered for an hour after it was last asked about, or until
-its place is needed.
+An upload may take an hour. A file whose import is not started is removed an hour after its last use. A
+started import runs to its end even if no client polls it. Its outcome is kept for an hour after the last
+poll, or until another import needs its slot.
 """
 
 from __future__ import annotations
@@ -38,18 +38,25 @@ _ACT: Final = "import"
 _FILES: Final = "/d1-uploads"
 _GONE: Final = "The file may have been applied. Check the database before you start a new import."
 _BLOCK_BYTES: Final = 1 << 20
-"""A thread's work at a time."""
+"""The amount of an upload that one job on a thread writes to the file."""
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """A file that was. duration_ms: all that it took."""
+    """The result of a completed import, with its total duration."""
 
     file: ImportedFile
     duration_ms: float
 
 
 class Upload:
-    """One file. etag: the MD5 that it must have; writing: it is coming; ready: it is here; job: it is being applied."""
+    """One import, from its `init` request until it is forgotten.
+
+    Attributes:
+        etag: The MD5 that the uploaded file must have.
+        is_receiving: Whether the file is being uploaded now.
+        is_uploaded: Whether the whole file has arrived with the right MD5.
+        job: The job that applies the file, once it has started.
+    """
 
     def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: Spool) -> None:
         self.entry, self.etag, self.path, self._spool = entry, etag, path, spool
@@ -58,41 +65,41 @@ class Upload:
 
     @property
     def busy(self) -> bool:
-        """While somebody works on the file."""
+        """Whether the file is being uploaded or applied."""
         return self.writing or (self.job is not None and not self.job.task.done())
 
     @property
     def spare(self) -> bool:
-        """Once it is over; somebody may still want to know how it ended."""
+        """Whether the import has ended. It is then kept only so that a client can poll for its outcome."""
         return self.job is not None and self.job.task.done()
 
     @property
     def seconds(self) -> float:
-        """How long it waits for the file or for being applied, or it is remembered."""
+        """How long the import waits for its upload or its `ingest` request, or keeps its outcome."""
         return limits.HTTP_FILE_SECONDS
 
     def drop(self) -> None:
-        """Removes the file, unless somebody works on it, who will."""
+        """Remove the file, unless a running upload or import uses it. That task then removes the file."""
         if not self.busy:
             self._spool.remove(self.path)
 
 
 class Imports:
-    """The endpoint, and where files are put."""
+    """The endpoints that upload, start and poll imports."""
 
     def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
         self._kept: Kept[Upload] = Kept("import", _GONE)
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds them."""
+        """Register the import endpoints."""
         rule, answers = Rule(Scope.ADMIN, _ACT, refusals_only=True), Answered[ImportState | UploadPlace]
         endpoints.add("POST", f"{DATABASE}/import", self.import_database, rule, answers)
         place, put = f"{_FILES}/{{key}}", Rule(None, most=0)
         endpoints.add("PUT", place, self.put_upload, put, signed=True, bytes_in="application/octet-stream")
 
     def close(self) -> None:
-        """Drops all."""
+        """Forget all imports, and remove the files that are not in use."""
         self._kept.clear()
 
     async def import_database(
@@ -148,7 +155,7 @@ class Imports:
         return {"filename": key, "upload_url": f"{base.rstrip('/')}{BASE}{_FILES}/{key}"}
 
     def _waiting(self, entry: DatabaseEntry, etag: str) -> str | None:
-        """The key of such a file for this database that is here, and that nobody has had applied."""
+        """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
 
         def waits(one: Upload) -> bool:
             same = (one.entry.database_id, one.etag) == (entry.database_id, etag.lower())
@@ -157,12 +164,12 @@ class Imports:
         return self._kept.find(waits)
 
     async def _ingest(self, entry: DatabaseEntry, key: str, etag: str, who: str) -> dict[str, object]:
-        """Begins once, however often it is asked for."""
+        """Start the import and return its state. A repeated request does not start it again."""
         database = await self._management.open(entry.database_id)
         upload = self._of(entry, key)
         if upload.etag != etag.lower():
             raise Rejected(400, "the etag differs from the etag of the `init` request. Nothing was applied.")
-        # From here to the job nothing is awaited: meanwhile the file could be put again.
+        # Do not await until the job is set. Otherwise a new upload could replace the file in between.
         if upload.job is None:
             if not upload.ready:
                 raise Rejected(
@@ -203,7 +210,7 @@ class Imports:
 
 
 async def _receive(request: Request, upload: Upload) -> None:
-    """Writes the body into the file; raises `Rejected` unless it has the MD5 that was said, and comes in time."""
+    """Write the request body to the upload's file. Raises `Rejected` on a timeout or a wrong MD5."""
     digest = hashlib.md5(usedforsecurity=False)
 
     def write(block: bytes) -> None:
@@ -232,7 +239,7 @@ async def _receive(request: Request, upload: Upload) -> None:
 
 
 async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch) -> Applied:
-    """Has the primary apply the file, which is removed then."""
+    """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
         with audited(who, _ACT, upload.entry.name):

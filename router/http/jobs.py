@@ -1,7 +1,8 @@
-"""Files on their way in or out by HTTP, and the work on them between requests: bounded, and gone in the end.
+"""The files and background jobs of HTTP imports and exports, which live longer than one request.
 
-Both are found by keys that cannot be guessed, and dropped when they were not asked for for long; one that can be spared
-is dropped before, when its place is needed.
+Their size and number are limited. A client refers to a transfer by a key that cannot be guessed. A transfer
+expires when it has not been used for some time, and a finished one can be evicted earlier if its slot is
+needed.
 """
 
 from __future__ import annotations
@@ -30,10 +31,13 @@ _WAIT_ADVICE: Final = "Try again after an import has finished or an export has b
 
 
 class Spool:
-    """The folder, made when it is first needed: no other process or user has it."""
+    """The directory of import and export files.
+
+    It is created on first use, for this process and user only.
+    """
 
     def __init__(self, folder: Path) -> None:
-        """What an earlier process left there goes."""
+        """Delete anything that an earlier process left in the directory."""
         shutil.rmtree(folder, ignore_errors=True)
         self._folder = folder
         self._ready = False
@@ -42,35 +46,38 @@ class Spool:
         self._removing: set[asyncio.Task[None]] = set()
 
     async def place(self) -> Path:
-        """A name for one more file; raises `Overloaded` while there is too much, `StorageFull`."""
+        """Return a path for a new file.
+
+        Raises `Overloaded` if the spool exceeds its quota, or `StorageFull`.
+        """
         async with self._turn:
             return await threads.run(self._place)
 
     def begin(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> Job[T]:
-        """Work on files, which `close` ends."""
+        """Start a background job that uses the spool's files. `close` cancels it."""
         job = Job(work)
         self._tasks.add(job.task)
         job.task.add_done_callback(self._tasks.discard)
         return job
 
     def remove(self, path: Path) -> None:
-        """Removes a file, soon."""
+        """Remove a file in the background."""
         removing = asyncio.get_running_loop().create_task(asyncio.to_thread(_unlink, path))
         self._removing.add(removing)
         removing.add_done_callback(self._removing.discard)
 
     async def removed(self) -> None:
-        """Returns when all files are gone that were to be removed."""
+        """Wait until the removals that `remove` has started are complete."""
         await asyncio.gather(*self._removing, return_exceptions=True)
 
     async def close(self) -> None:
-        """Ends all work, and removes all files."""
+        """Cancel all jobs, and remove the directory."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.removed()
-        async with self._turn:  # `place` may be creating the folder.
+        async with self._turn:  # `new_path` may be creating the folder.
             if self._ready:
                 self._ready = False
                 await threads.run(lambda: shutil.rmtree(self._folder, ignore_errors=True))
@@ -91,14 +98,14 @@ class Spool:
 
 
 def _unlink(path: Path) -> None:
-    with contextlib.suppress(OSError):  # what stays is gone with the folder
+    with contextlib.suppress(OSError):  # `close` removes a leftover file with the folder
         path.unlink()
 
 
 def _size(path: Path) -> int:
     try:
         return path.stat().st_size
-    except FileNotFoundError:  # it was removed meanwhile
+    except FileNotFoundError:  # removed since the folder was listed
         return 0
 
 
@@ -106,7 +113,7 @@ _LOGGER: Final = logging.getLogger(__name__)
 
 
 class Job(Generic[T]):
-    """One. work: is told whom to tell of its steps."""
+    """A running import or export. `work` receives a callback through which it reports its progress."""
 
     def __init__(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> None:
         self._step: Step | None = None
@@ -114,19 +121,19 @@ class Job(Generic[T]):
         self.task.add_done_callback(_seen)
 
     async def wait(self) -> None:
-        """Returns when it is over, or after a second."""
+        """Wait until the job ends, but for at most a second."""
         await asyncio.wait((self.task,), timeout=limits.TRANSFER_HOLD_SECONDS)
 
     @property
     def status(self) -> str:
-        """In the words of the API."""
+        """The job's status in Cloudflare's API: `active`, `complete` or `error`."""
         if not self.task.done():
             return "active"
         return "complete" if self.error is None else "error"
 
     @property
     def error(self) -> Error | None:
-        """How it failed."""
+        """The error with which the job failed, or None if it is running or has succeeded."""
         if not self.task.done():
             return None
         if self.task.cancelled():
@@ -141,23 +148,26 @@ class Job(Generic[T]):
 
     @property
     def problem(self) -> str | None:
-        """The same in words."""
+        """The message of `error` for the client, or None."""
         return None if self.error is None else error_text(self.error)
 
     def messages(self) -> list[str]:
-        """What is new since this was last called."""
+        """Return the latest progress message, if there is a new one since the last call."""
         step, self._step = self._step, None
         if step is None:
             return []
         return [f"{step.name}: {step.done:,}" + (f" of {step.total:,}" if step.total else "") + " bytes"]
 
     def _watch(self, step: Step) -> None:
-        """Any thread may call it."""
+        """Store the job's latest progress. Any thread may call this method."""
         self._step = step
 
 
 def _seen(task: asyncio.Task[T]) -> None:
-    """An error that nobody asks for is no accident here; a defect is, asked for or not."""
+    """Retrieve a job's exception, and log it if it is a bug.
+
+    It is normal that no client polls for an expected error, so asyncio must not warn about it.
+    """
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, Error):
         _LOGGER.error("internal error during an import or export", exc_info=error)
@@ -167,25 +177,25 @@ KEY_BYTES = 24
 
 
 class Keepable(Protocol):
-    """What can be kept."""
+    """An import or export that a `TransferTable` can hold."""
 
     @property
     def busy(self) -> bool:
-        """Whether it must not be dropped now, however long nobody asks for it."""
+        """Whether the transfer is in use, and so must not expire."""
         ...
 
     @property
     def spare(self) -> bool:
-        """Whether it may be dropped for another one's place."""
+        """Whether the transfer may be dropped to free its slot for another one."""
         ...
 
     @property
     def seconds(self) -> float:
-        """How long it is kept, from when it was last asked for on."""
+        """How long the transfer is kept after its last use."""
         ...
 
     def drop(self) -> None:
-        """Ends it."""
+        """End the transfer and release its file."""
         ...
 
 
@@ -193,9 +203,11 @@ K = TypeVar("K", bound=Keepable)
 
 
 class Kept(Generic[K]):
-    """Some of them; belongs to one event loop. what: what they are, for errors; gone: what to do without one.
+    """A gateway's imports or exports by key, ordered by their last use. A table belongs to one event loop.
 
-    Invariant: they are in the order in which they were asked for last.
+    Args:
+        kind: "import" or "export", for error messages.
+        missing_advice: What the error for an unknown key tells the client to do.
     """
 
     def __init__(self, what: str, gone: str) -> None:
@@ -204,7 +216,10 @@ class Kept(Generic[K]):
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, make: Callable[[], K]) -> str:
-        """The key of one more, which is made once it has a place; raises `Overloaded`."""
+        """Create a transfer with `make` and return its key.
+
+        Raises `Overloaded` before that if no slot is free.
+        """
         if len(self._held) >= limits.HTTP_TRANSFERS and not self.give_way():
             raise Overloaded(
                 f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._what}s",
@@ -216,7 +231,7 @@ class Kept(Generic[K]):
         return key
 
     def get(self, key: str) -> K:
-        """The thing, which counts as asked for now; raises `Rejected`."""
+        """Return a transfer and restart its expiry timer. Raises `Rejected` for an unknown key."""
         if key not in self._held:
             raise Rejected(
                 404,
@@ -227,11 +242,11 @@ class Kept(Generic[K]):
         return self._held[key]
 
     def find(self, wanted: Callable[[K], bool]) -> str | None:
-        """The key of one that is wanted."""
+        """Return the key of the first transfer that matches a predicate, or None."""
         return next((key for key, one in self._held.items() if wanted(one)), None)
 
     def touch(self, key: str) -> None:
-        """It is dropped so long after now, if it was not already."""
+        """Restart a transfer's expiry timer, unless the transfer has already been dropped."""
         if key not in self._held:
             return
         if key in self._timers:
@@ -241,14 +256,14 @@ class Kept(Generic[K]):
         self._timers[key] = loop.call_later(self._held[key].seconds, self._expire, key)
 
     def give_way(self) -> bool:
-        """Drops the one that can be spared that was not asked for for longest; False if there is none."""
+        """Drop the least recently used evictable transfer. Return False if there is none."""
         key = self.find(lambda one: one.spare)
         if key is not None:
             self._drop(key)
         return key is not None
 
     def clear(self) -> None:
-        """Drops all of them."""
+        """Drop all transfers."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

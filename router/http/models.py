@@ -1,4 +1,7 @@
-"""Bodies and results of Cloudflare's API for D1, as the OpenAPI document shows them."""
+"""The request and response models of Cloudflare's API for D1.
+
+Their docstrings appear in the OpenAPI document.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the HTTP application needs of whoever mounts it."""
+"""The interfaces through which the HTTP application reaches databases and checks access."""
 
 from __future__ import annotations
 
@@ -18,17 +18,20 @@ _LOGGER: Final = logging.getLogger(__name__)
 
 
 class Target(msgspec.Struct, frozen=True):
-    """One database as it is asked for. Its router belongs to the event loop that the application runs on."""
+    """The database that a request addresses. Its router belongs to the application's event loop."""
 
     router: Router
     database_id: str
 
 
 class Databases(Protocol):
-    """Knows the databases."""
+    """Finds the database that a query addresses."""
 
     async def find(self, name: str) -> Target:
-        """The database of this name or id; raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`."""
+        """Return the database with this name or id.
+
+        Raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`.
+        """
         ...
 
 
@@ -97,7 +100,7 @@ async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: 
 
 
 async def leave_to_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
-    """What the bearer may query, and whether that includes statements that write."""
+    """Return the token's permission to query a database, or None, and whether the token may also write."""
     leave = await authorize(authorizer, token, Scope.WRITE, database)
     if leave is not None:
         return leave, True
@@ -105,47 +108,65 @@ async def leave_to_query(authorizer: Authorizer, token: str, database: str) -> t
 
 
 class Management(Protocol):
-    """Makes, shows, changes and removes databases. A name may be an id, too, but for a new database."""
+    """Creates, lists, changes and deletes databases.
+
+    An existing database can be given by its name or its id.
+    """
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
-        """A new database; replication: as in the entry.
+        """Create a database. `replication` has the format of `DatabaseEntry.replication`.
 
         Raises `DatabaseExists`, `InvalidName`, `OutcomeUnknown` or an `Unavailable`.
         """
         ...
 
     async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
-        """Return some of the databases whose names match a pattern, by name. Raises an `Unavailable`."""
+        """Return one page of the databases whose names match a pattern, sorted by name.
+
+        Raises an `Unavailable`.
+        """
         ...
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """This one; raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`."""
+        """Return a database's catalogue entry.
+
+        Raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`.
+        """
         ...
 
     async def open(self, name: str) -> AsyncDatabase:
-        """This one to be asked, exported and restored; raises as `lookup`."""
+        """Return a handle with which to query, export or restore a database.
+
+        Raises the errors of `lookup`.
+        """
         ...
 
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
-        """Changes where it has replicas; raises as `lookup`, and `OutcomeUnknown`."""
+        """Change a database's read replication. Raises the errors of `lookup`, or `OutcomeUnknown`."""
         ...
 
     async def delete(self, name: str) -> None:
-        """Removes it; raises as `lookup`, and `OutcomeUnknown`."""
+        """Delete a database. Raises the errors of `lookup`, or `OutcomeUnknown`."""
         ...
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Brings it back, "" for with its own name; raises as `lookup` and `create`, and `NotAllowed`."""
+        """Recover a deleted database, under its former name if `new_name` is empty.
+
+        Raises the errors of `lookup` and `create`, or `NotAllowed`.
+        """
         ...
 
 
 class AnyoneMay:
-    """An `Authorizer` that lets all through: for tests, and for loopback if it is asked for explicitly."""
+    """An `Authorizer` that permits every request.
+
+    It is for tests, and for `raylite serve --insecure` on loopback.
+    """
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave:
-        """Leave."""
+        """Grant access to every request."""
         return Leave(database)
 
     async def who(self, token: str) -> str:
-        """Nobody is known."""
+        """Return "", because clients are anonymous."""
         return ""

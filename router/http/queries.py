@@ -1,4 +1,4 @@
-"""`query` and `raw`: statements for a database, in one transaction, one result each."""
+"""The `query` and `raw` endpoints, which run statements in one transaction and return a result for each."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ Session = Annotated[
 
 
 class Queries:
-    """The two endpoints."""
+    """The `query` and `raw` endpoints."""
 
     def __init__(self, databases: Databases, authorizer: Authorizer, counts: Counts) -> None:
         self._databases, self._authorizer, self._counts = databases, authorizer, counts
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds them."""
+        """Register the `query` and `raw` endpoints."""
         # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
         rule = Rule(Scope.READ, alternatives=(Scope.WRITE,))
         endpoints.add("POST", f"{DATABASE}/query", self.query, rule, Answered[list[QueryResult]])
@@ -90,7 +90,7 @@ class Queries:
 
 
 def _singly(sent: Sequence[Sql]) -> list[Group]:
-    """Each statement by itself; raises `Refused`."""
+    """Return one group for each statement, so that each gets its own result. Raises `RefusedQuery`."""
     groups = groups_of([Entry(one.sql, one.params) for one in sent])
     return [Group((statement,)) for group in groups for statement in group.statements]
 

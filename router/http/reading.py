@@ -1,6 +1,6 @@
-"""What a request brings before it is understood: its token, its database, and its body, which has bounds.
+"""Reads the parts of an HTTP request: its token, its database, and its body, with limits on size and time.
 
-On Cloudflare's routes ids of 32 hex digits have the form of UUIDs.
+Cloudflare's routes write a database id of 32 hex digits as a UUID.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _MANY_BYTES: Final = 256 << 10
 
 
 class Rejected(Exception):
-    """A request that ends with this status and text before it reaches a database. code: of Cloudflare's API, 0: any."""
+    """An error that ends a request with an HTTP status before it reaches a database.
+
+    `code` is the error code of Cloudflare's API. With 0, the code follows from the status.
+    """
 
     def __init__(self, status: int, text: str, code: int = 0) -> None:
         super().__init__(status, text, code)
@@ -32,7 +35,7 @@ class Rejected(Exception):
 
 
 def bearer(request: Request) -> str:
-    """The token of the Authorization header, "" if there is none."""
+    """Return the bearer token of the Authorization header, or "" if there is none."""
     kind, _, token = request.headers.get("authorization", "").partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
 
@@ -45,14 +48,21 @@ def caller_of(scope: Scope) -> str:
 
 
 def base_of(request: Request) -> str:
-    """Where the caller finds this gateway; a proxy that has TLS says so, and may be on any machine."""
+    """Return the gateway's URL as the client sees it.
+
+    A proxy that terminates TLS sets `X-Forwarded-Proto`. It may run on any machine, so the header is always
+    used.
+    """
     scheme = request.headers.get("x-forwarded-proto", "")
     base = request.base_url
     return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
 
 
 async def body_of(request: Request, most: int = limits.HTTP_BODY_BYTES) -> bytes:
-    """The whole body; raises `Rejected` for one of more than `most` bytes, too slow, or cut."""
+    """Return the whole request body.
+
+    Raises `Rejected` if it exceeds `max_bytes`, is too slow or is incomplete.
+    """
     body = bytearray()
     try:
         async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
@@ -68,14 +78,17 @@ async def body_of(request: Request, most: int = limits.HTTP_BODY_BYTES) -> bytes
 
 
 async def aside(job: Callable[[], T], size: int) -> T:
-    """What the job gives; it runs on a thread if it is about many bytes, so that others have their turns meanwhile."""
+    """Call `job` and return its result.
+
+    If `size` is large, use a thread, so that other requests can proceed.
+    """
     return await asyncio.to_thread(job) if size > _MANY_BYTES else job()
 
 
 async def unless_left(request: Request, work: Coroutine[Any, Any, T]) -> T:
-    """What the work comes to; it is cancelled if the caller leaves, once it takes long. The body must have been read.
+    """Await `work`, but cancel it if it is slow and the client disconnects. The body must have been read.
 
-    Raises `Rejected` then, which nobody hears.
+    After a disconnect, this raises `Rejected`, whose response no client receives.
     """
     working = asyncio.create_task(work)
     leaving: asyncio.Task[None] | None = None
@@ -101,7 +114,10 @@ async def disconnected(request: Request) -> None:
 
 
 async def parts_of(request: Request, most: int) -> AsyncGenerator[bytes]:
-    """The body as it comes; raises `Rejected` for one of more than `most` bytes, one that pauses too long, or cut."""
+    """Yield the request body as it arrives.
+
+    Raises `Rejected` if it exceeds `max_bytes`, stalls or is incomplete.
+    """
     stream, size = request.stream(), 0
     while True:
         part = await _part(stream)
@@ -114,7 +130,7 @@ async def parts_of(request: Request, most: int) -> AsyncGenerator[bytes]:
 
 
 async def blocks_of(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
-    """The same bytes in blocks of at least `size`, but for the last."""
+    """Regroup a byte stream into blocks of at least `size` bytes. The last block can be smaller."""
     block = bytearray()
     async for part in parts:
         block += part
@@ -156,17 +172,23 @@ _CUTS: Final = (0, 8, 12, 16, 20, 32)
 
 
 def uuid_of(database_id: str) -> str:
-    """The id as these routes show it."""
+    """Format a database id as a UUID, as Cloudflare's routes show it."""
     return "-".join(database_id[begin:end] for begin, end in pairwise(_CUTS))
 
 
 def plain_name(text: str) -> str:
-    """What a caller named: an id if it has the form of one, with or without dashes, else a name."""
+    """Return a database id in its internal form if `text` is one, with or without dashes.
+
+    Return a name unchanged.
+    """
     return text.replace("-", "").lower() if _is_id(text) else text
 
 
 def new_name(text: str) -> str:
-    """`text`, if a database may be made here with that name; raises `ParameterError`, for what looks like an id too."""
+    """Validate and return the name of a new database.
+
+    Raises `ParameterError`, also if the name looks like an id.
+    """
     if _is_id(text):
         raise ParameterError(
             f"{text!r} is not a valid database name, because it has the form of a database id"

@@ -1,4 +1,4 @@
-"""A request's JSON as statements, by D1's rules: what is bound, and what is refused before anything runs."""
+"""Turns a request's JSON into statements, with D1's rules for parameters and for what is rejected before it runs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ class Entry(msgspec.Struct):
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The statements of one entry; the last one has its parameters, and its rows are the answer."""
+    """The statements of one `SqlEntry`.
+
+    The last one gets the entry's parameters, and its rows are the result.
+    """
 
     statements: tuple[Statement, ...]
 
@@ -53,7 +56,10 @@ _DECODER: Final = msgspec.json.Decoder(Entry | list[Entry])
 
 
 def decoded(body: bytes) -> tuple[list[Group], bool]:
-    """The groups that a body asks for, and whether it is an array; raises `Refused`."""
+    """Return the statement groups of a request body, and whether the body is a JSON array.
+
+    Raises `RefusedQuery`.
+    """
     try:
         with uncollected():
             found: Entry | list[Entry] = _DECODER.decode(_without_lone_surrogates(body))
@@ -73,7 +79,11 @@ _inside: Final[list[bool]] = []
 
 @contextmanager
 def uncollected() -> Generator[None]:
-    """Within, millions of small objects are made without a look at all others every few thousand. On any thread."""
+    """Disable the garbage collector within the block. Several threads may use this at once.
+
+    Decoding can create millions of small objects, and the collector would scan the heap after every few
+    thousand.
+    """
     with _uncollected:
         _inside.append(gc.isenabled())
         gc.disable()
@@ -87,9 +97,10 @@ def uncollected() -> Generator[None]:
 
 
 def groups_of(sent: Iterable[Entry]) -> list[Group]:
-    """The groups of these entries; raises `Refused`.
+    """Split each entry into its statements, and bind its parameters. Raises `RefusedQuery`.
 
-    Entries of comments and space alone have no group, as in D1; nothing but such is refused.
+    As in D1, an entry with only comments and whitespace gets no group, and a request with only such entries
+    is refused.
     """
     entries, held, left = list(sent), list[Group](), limits.BATCH_STATEMENTS
     if len(entries) > left:
@@ -106,7 +117,7 @@ def groups_of(sent: Iterable[Entry]) -> list[Group]:
 
 def _group(entry: Entry, most: int) -> Group | None:
     sql = _well_formed(entry.sql)
-    if len(sql.encode()) > limits.SQL_BYTES:  # before it is cut: that is work for each statement
+    if len(sql.encode()) > limits.SQL_BYTES:  # check before splitting, which costs time for each statement
         raise Refused(TOO_LONG)
     if len(entry.params or ()) > limits.PARAMETERS:
         raise Refused(WRONG_COUNT)
@@ -127,7 +138,10 @@ def _group(entry: Entry, most: int) -> Group | None:
 
 
 def _value(value: object) -> Value:
-    """What is bound: a number is always REAL, as JavaScript has no other; an array of bytes is a blob."""
+    """Convert a JSON parameter to a SQLite value.
+
+    A number is always REAL, because JavaScript has no other kind. An array of bytes is a blob.
+    """
     match value:
         case None:
             return None

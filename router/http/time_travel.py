@@ -1,4 +1,4 @@
-"""Time Travel: the bookmark of a moment, and a database made what it was."""
+"""The Time Travel endpoints, which find the bookmark of a past time and restore a database."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ GivenBookmark = Annotated[
 
 
 class TimeTravel:
-    """The two endpoints."""
+    """The `time_travel/bookmark` and `time_travel/restore` endpoints."""
 
     def __init__(self, management: Management) -> None:
         self._management = management
 
     def add_to(self, endpoints: Endpoints) -> None:
-        """Adds them."""
+        """Register the Time Travel endpoints."""
         endpoints.add(
             "GET", f"{DATABASE}/time_travel/bookmark", self.get_bookmark, Rule(Scope.READ), Answered[Moment]
         )

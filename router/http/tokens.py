@@ -1,4 +1,4 @@
-"""Who may do what: an `Authorizer` that knows the system's tokens."""
+"""The default `Authorizer`, which checks raylite's API tokens."""
 
 from __future__ import annotations
 
@@ -17,10 +17,14 @@ _SOONEST_SECONDS = 0.2
 
 
 class TokenAuthorizer:
-    """Learns again and again which tokens there are, and at once if it does not know one.
+    """Checks tokens against a cached list, which it refreshes periodically and when it sees an unknown token.
 
-    fetch: all tokens; database_id: of the database of this name or id. While they cannot be fetched, those that were
-    known stay valid; before any were, `check` raises why.
+    If a refresh fails, the cached tokens stay valid. Until the first refresh has succeeded, `check` raises
+    the error of the refresh.
+
+    Args:
+        fetch: Returns all tokens.
+        database_id: Returns the id of the database with a given name or id.
     """
 
     def __init__(
@@ -36,14 +40,14 @@ class TokenAuthorizer:
         self._waiting: Counter[str] = Counter()
 
     async def follow(self) -> None:
-        """Goes on learning until it is cancelled."""
+        """Refresh the cached tokens periodically until cancelled."""
         while True:
             with contextlib.suppress(Error):
                 await self._learn()
             await asyncio.sleep(limits.TOKENS_SECONDS)
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
-        """See `Authorizer`."""
+        """Return a `Leave` if the token is valid and has the scope for the database, and None otherwise."""
         parts = parts_of(token)
         if parts is not None and parts[0] not in self._known:
             await self._learn(parts[0])
@@ -55,18 +59,21 @@ class TokenAuthorizer:
         return None
 
     async def who(self, token: str) -> str:
-        """See `Authorizer`."""
+        """Return the name of a valid token, or "" for any other."""
         held = self.holder(token)
         return held.name if held else ""
 
     def holder(self, text: str) -> Token | None:
-        """The valid token of this text, if it is known by now."""
+        """Return the cached token that `text` proves, or None if it is unknown, wrong or expired."""
         parts = parts_of(text)
         token = self._known.get(parts[0]) if parts else None
         return token if parts and token and token.proves(parts[1], time.time_ns() // 1000) else None
 
     async def _is(self, database: str, database_id: str) -> bool:
-        """Whether these are one; who was deleted and is back has another id, and is found by the former one, too."""
+        """Return whether a name or id refers to the database with `database_id`.
+
+        Both are looked up, because an undeleted database has a new id, and its former id also still works.
+        """
         try:
             return bool(database) and await self._database_id(database) == await self._database_id(
                 database_id
@@ -75,10 +82,11 @@ class TokenAuthorizer:
             return False
 
     async def _learn(self, token_id: str = "") -> None:
-        """Fetches, unless somebody else has begun to since this was called; not too often.
+        """Fetch the tokens, unless another fetch has started since this call. Fetches are rate-limited.
 
-        Raises `Overloaded` if many wait for that: strangers must not take the places of those who are known. Requests
-        with one token count as one, as long as they leave half of the places to others.
+        Raises `Overloaded` if many requests wait for a fetch, so that unknown clients cannot take the request
+        slots of known ones. Requests with the same token count as one, while they leave half of the slots to
+        others.
         """
         others = self._waiting.keys() - {token_id}
         if self._waiting.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
@@ -101,7 +109,7 @@ class TokenAuthorizer:
                     self._known = {one.token_id: one for one in await self._fetch()}
                     self._has_fetched = True
                 except Error:
-                    if not self._has_fetched:  # nobody's token is wrong for that
+                    if not self._has_fetched:  # report the outage instead of calling the token invalid
                         raise
         finally:
             self._waiting -= Counter((token_id,))
