@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from raylite.policies import errors
+
 if TYPE_CHECKING:
     Value = None | int | float | str | bytes
 else:
@@ -199,3 +201,19 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 NEEDS_WRITER: Final = Failure("NeedsWriter", ())
 """The response to a query with `expect_read` that can write. Nothing was applied. The client resends it as a write."""
+
+KEY_BYTES: Final = 16
+"""The size of a write's idempotency key."""
+
+
+def to_failure(error: errors.Error, bookmark: str = "") -> Failure:
+    """Return an error in its wire form. `bookmark` names the newest entry that the query may have seen, or is ""."""
+    return Failure(*errors.encode(error), bookmark)
+
+
+def from_failure(failure: Failure) -> errors.Error:
+    """Return the error that a `Failure` carries, or a plain `Error` with all fields if they do not fit its class."""
+    try:
+        return errors.decode(failure.error, failure.fields)
+    except TypeError:
+        return errors.Error(failure.error, *failure.fields)

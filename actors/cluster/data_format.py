@@ -9,10 +9,9 @@ from pathlib import Path
 from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_existing
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
-from raylite.policies.query import Failure
+from raylite.policies.query import Failure, from_failure
 from raylite.policies.quorum import majority
 
 

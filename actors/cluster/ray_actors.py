@@ -31,13 +31,13 @@ from raylite.actors.cluster.head import asked as asked  # noqa: PLC0414 - most c
 from raylite.actors.cluster.restarter import Recipe
 from raylite.actors.service.rpc import NOT_RUNNING
 from raylite.actors.service.service import actor_in_words
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.limits import SPARE_PROCESS_SECONDS
 from raylite.policies.metrics import METRICS
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, from_failure
 from raylite.policies.system import NAMESPACE, ROUTING
 
 ray: Any = _ray  # Ray leaves parts of its API untyped

@@ -13,8 +13,8 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt
+from raylite.policies.query import KEY_BYTES
 
-KEY_BYTES: Final = 16
 _NOTE_OVERHEAD_BYTES: Final = 220
 """The Python objects and the dictionary slot of one note."""
 

@@ -28,7 +28,7 @@ from raylite.actors.follower.records import HEAD_BYTES, POSITION_BYTES, Record, 
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import Hold
-from raylite.actors.stream.codec import Payload, to_failure
+from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Cork, Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
@@ -39,6 +39,7 @@ from raylite.policies.errors import (
     StorageFailed,
     StorageFull,
 )
+from raylite.policies.query import to_failure
 
 Crash = Callable[[BaseException], None]
 """Ends this process: only its next start can tell what the disk holds."""

@@ -22,12 +22,11 @@ from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.files import is_full
-from raylite.actors.stream.codec import to_failure
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor
 from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
-from raylite.policies.query import Mode, Query, Rows, StatementMeta
+from raylite.policies.query import Mode, Query, Rows, StatementMeta, to_failure
 
 _ID_BYTES: Final = 16
 _GONE: Final = "the cursor expired, or the database restarted or moved"

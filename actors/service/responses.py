@@ -12,12 +12,11 @@ from typing import Final
 from raylite.actors.platform import tracing
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.stream.codec import to_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
 from raylite.policies.lru import SqlCache
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, to_failure
 from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_TEXTS, ReadCounts
 from raylite.policies.sql.fingerprints import without_literals
 from raylite.policies.status import Tally, Work

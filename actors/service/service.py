@@ -17,12 +17,7 @@ from raylite.actors.service.metrics import Metric, measured
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.responses import Responder
 from raylite.actors.sqlite.cancellation import cancel
-from raylite.actors.stream.codec import (
-    Payload,
-    decode_payload,
-    encode_payload,
-    to_failure,
-)
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
@@ -32,7 +27,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.port_range import parse_port_range
-from raylite.policies.query import Failure, Query
+from raylite.policies.query import Failure, Query, to_failure
 from raylite.policies.status import ActorStatus, Tally, UnderWay
 from raylite.policies.system import REGISTRY, ROUTING, Settings, database_of
 

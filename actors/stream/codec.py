@@ -13,13 +13,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.core.messages import ReplicationMessage
-from raylite.policies import errors
-from raylite.policies.errors import Error, ParameterError
+from raylite.policies.errors import ParameterError
 from raylite.policies.features.calls import Call, CallFailure
 from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Mode, Query, check_values
+from raylite.policies.query import KEY_BYTES, Answer, Failure, Mode, Query, check_values
 
 Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
 
@@ -154,19 +152,6 @@ def decode_payload(encoded: bytes | memoryview) -> Payload:
     except (ValueError, TypeError, RecursionError) as error:
         raise Violation(f"invalid message: {error}") from error
     return found
-
-
-def to_failure(error: Error, bookmark: str = "") -> Failure:
-    """An error as it travels. bookmark: text of the newest entry that it may have seen, or ""."""
-    return Failure(*errors.encode(error), bookmark)
-
-
-def from_failure(failure: Failure) -> Error:
-    """The error that travelled; if its fields do not fit its class, a plain `Error` that has them all."""
-    try:
-        return errors.decode(failure.error, failure.fields)
-    except TypeError:
-        return Error(failure.error, *failure.fields)
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

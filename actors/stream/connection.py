@@ -37,13 +37,11 @@ from raylite.actors.stream.codec import (
     append_frame,
     append_payload,
     decode_payload,
-    from_failure,
-    to_failure,
 )
 from raylite.actors.stream.hello import STOPPED, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
-from raylite.policies.query import Failure
+from raylite.policies.query import Failure, from_failure, to_failure
 
 _T = TypeVar("_T")
 Answering = Awaitable[Payload | None] | Payload | None

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
-from raylite.actors.stream.codec import Frame, Frames, Payload, Violation, from_failure, to_failure
+from raylite.actors.stream.codec import Frame, Frames, Payload, Violation
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
 from raylite.actors.stream.group import ConnectionGroup, Party
 from raylite.actors.stream.hello import (
@@ -39,6 +39,7 @@ from raylite.actors.stream.trunk import FindParty, Trunk
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
+from raylite.policies.query import from_failure, to_failure
 
 __all__ = [
     "Connection", "Distance", "Endpoint", "Handler", "Identity", "OnCrash", "OnReply", "Payload", "Peer",

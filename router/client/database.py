@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.transfer import Imported, Kind
@@ -196,7 +196,7 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
                 "Omit these options, or export to a .sql file.",
             )
         stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
-        bookmark = await self._newest(min(max(stop.left, 0.001), self.seconds))
+        bookmark = await self._newest(min(max(stop.seconds_left, 0.001), self.seconds))
         exporter = Exporter(self._router, self._asker.database_id, bookmark, stop, progress or _unwatched)
         return await exporter.run(target, form, chosen)
 

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import PartlyApplied, StatementError
-from raylite.policies.query import Answer, Rows, Value
+from raylite.policies.query import Answer, Rows, Value, from_failure
 from raylite.router.execution import frames, previews
 from raylite.router.execution.json_encoding import encodes_as_object
 from raylite.router.execution.records import Record, record_class

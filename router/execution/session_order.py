@@ -11,7 +11,6 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.authorizer import changes_rows
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import (
     BookmarkError,
     DatabaseNotFound,
@@ -20,7 +19,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement
+from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement, from_failure
 from raylite.policies.session import FIRST_PRIMARY, SessionState
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import (

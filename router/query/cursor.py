@@ -7,10 +7,10 @@ import contextlib
 from itertools import count
 from typing import Final
 
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
+from raylite.policies.query import from_failure
 from raylite.router.query.request import SHUT_DOWN
 from raylite.router.query.router import Router
 

@@ -16,7 +16,6 @@ import msgspec
 
 from raylite.actors.platform import machine, tracing
 from raylite.actors.platform.machine import boottime
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
@@ -28,7 +27,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, from_failure
 from raylite.router.query.ports import Reply, Route
 from raylite.router.query.request import RETRY, SHUT_DOWN, Attempt, Destination, Request, query_numbers
 from raylite.router.query.write import WritePermit, WriteRequest

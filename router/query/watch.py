@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import NoQuorum, Overloaded, Unreachable
-from raylite.policies.query import Answer, Mode, Query, Watch
+from raylite.policies.query import Answer, Mode, Query, Watch, from_failure
 from raylite.router.query.request import RETRY
 from raylite.router.query.router import Router
 

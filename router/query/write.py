@@ -16,9 +16,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.platform import machine
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import (
     Cancelled,
     Error,
@@ -34,7 +32,7 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import Answer, Failure, Mode, Query
+from raylite.policies.query import KEY_BYTES, Answer, Failure, Mode, Query, from_failure
 from raylite.policies.retry import RetryEvent, RetryState
 from raylite.router.query.ports import Route
 from raylite.router.query.request import SEE_STATUS, SHUT_DOWN, Destination, Request, query_numbers

@@ -12,12 +12,12 @@ from raylite.actors.cluster import ray_actors
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.locations import through_host
 from raylite.actors.service.rpc import is_not_running
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, from_failure
 from raylite.policies.system import Settings
 from raylite.router.query.ports import Route
 from raylite.router.transport.connections import ConnectionPool

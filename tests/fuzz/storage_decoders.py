@@ -20,7 +20,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.actors.core.chunk import describe as described
-from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
+from raylite.actors.core.idempotency import Keys, encode_notes
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreBootstrap,
@@ -47,7 +47,7 @@ from raylite.actors.storage.wal_format import checksum as wal_checksum
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
-from raylite.policies.query import Rows, StatementMeta
+from raylite.policies.query import KEY_BYTES, Rows, StatementMeta
 from raylite.policies.quorum import Member, Members
 
 DATABASE = "d0c"

@@ -19,13 +19,12 @@ from raylite.actors.stream.codec import (
     append_frame,
     decode_payload,
     encode_payload,
-    from_failure,
 )
 from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Listening, Refused
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
 from raylite.policies.features.transfer import Kind, TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, from_failure
 from raylite.policies.quorum import Members
 
 FRAME_LIMIT = 4096

@@ -19,13 +19,12 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Service
 from raylite.actors.storage.files import Files
-from raylite.actors.stream.codec import from_failure
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.hello import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value, from_failure
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.sql.hints import looks_like_read

@@ -7,9 +7,8 @@ from pathlib import Path
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY
-from raylite.actors.stream.codec import to_failure
 from raylite.policies.errors import Error
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, to_failure
 
 
 class CatalogueDatabase:

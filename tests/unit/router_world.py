@@ -11,11 +11,20 @@ from dataclasses import dataclass
 import msgspec
 from tests.unit.virtual_loop import now
 
-from raylite.actors.stream.codec import to_failure
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, StatementMeta, Value
+from raylite.policies.query import (
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Rows,
+    Statement,
+    StatementMeta,
+    Value,
+    to_failure,
+)
 from raylite.policies.routing import Candidate
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo

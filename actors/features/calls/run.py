@@ -15,7 +15,6 @@ from raylite.actors.features.calls.recording import Recording
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.stream.codec import to_failure
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -31,7 +30,7 @@ from raylite.policies.errors import (
     TransactionLost,
 )
 from raylite.policies.features.calls import Call, Returned
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, to_failure
 
 TRANSACTION: Final = b"calls"
 """The id of the interactive transaction in which a group of calls runs."""

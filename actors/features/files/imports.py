@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack
 
 from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.files.transfers import Exports, Stop, Taken, Transfers
+from raylite.actors.features.files.transfers import Exports, Taken, Transfers
 from raylite.actors.platform import threads
+from raylite.actors.platform.stop import Stop
 from raylite.actors.primary.opening import Opening
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
@@ -87,7 +88,7 @@ class Import:
 
     async def end(self) -> None:
         """See `Transfer`."""
-        self.stop.ask()
+        self.stop.cancel()
         if self.begun:
             await self.over.wait()
 
@@ -154,12 +155,12 @@ class Imports:
     async def _run(self, held: Import, request: RunImport, connection: Connection | None) -> Imported:
         held.begin(request)
         left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
-        left.add_done_callback(lambda _: held.stop.ask())  # then nobody waits for it, and others do
+        left.add_done_callback(lambda _: held.stop.cancel())  # then nobody waits for it, and others do
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
             async with self._opening.admitted_once_open(held.database):
                 await held.compare(request.digest)
-            bookmark = await self._apply(held.database, held.load, held.stop.left)
+            bookmark = await self._apply(held.database, held.load, held.stop.seconds_left)
         finally:
             held.over.set()
             left.cancel()

@@ -14,44 +14,13 @@ import msgspec
 
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import token_hex
+from raylite.actors.platform.stop import Stop
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Interrupted, Overloaded, Unreachable
+from raylite.policies.errors import Error, Overloaded, Unreachable
 from raylite.policies.features.transfer import CloseTransfer, Opened, OpenExport, Part, ReadExport
-
-
-class Stop:
-    """Whether work on other threads is to end, and until when it may go on. seconds: from now."""
-
-    def __init__(self, seconds: float) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._began, self._seconds = self._loop.time(), seconds
-        self._asked = False
-
-    def ask(self) -> None:
-        """From now on `check` raises."""
-        self._asked = True
-
-    @property
-    def left(self) -> float:
-        """Seconds until the deadline. Unlike `deadline - now`, this cannot round to more than the timeout."""
-        return self._seconds - (self._loop.time() - self._began)
-
-    @property
-    def due(self) -> bool:
-        """Whether `check` raises."""
-        return self._asked or self.left < 0
-
-    def check(self) -> None:
-        """Raises `Interrupted` if the work is to end. Any thread may call it."""
-        if self._asked:
-            raise Interrupted("the import or export")
-        if self.left < 0:
-            raise Interrupted(
-                "an import or export that exceeded its timeout", "Try again with a longer timeout."
-            )
 
 
 class Transfer(Protocol):
@@ -193,7 +162,7 @@ class Export:
 
     async def end(self) -> None:
         """See `Transfer`."""
-        self._stop.ask()
+        self._stop.cancel()
         await asyncio.wait((self._work,))
 
     async def _copy(self, snapshot: Snapshot) -> None:

@@ -20,13 +20,21 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
 from raylite.actors.sqlite.cancellation import cancel
-from raylite.actors.stream.codec import from_failure, to_failure
 from raylite.actors.stream.connection import Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
 from raylite.policies.features.watch import digest_of
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, Statement, Watch
+from raylite.policies.query import (
+    NEEDS_WRITER,
+    Answer,
+    Failure,
+    Query,
+    Statement,
+    Watch,
+    from_failure,
+    to_failure,
+)
 
 Progress = Callable[[], tuple[Bookmark, History]]
 """Returns a committed entry that every later read sees, and the log's history. Raises if the copy cannot serve."""

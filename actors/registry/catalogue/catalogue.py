@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 import msgspec
 
 from raylite.actors.registry.catalogue import schema
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork
 from raylite.policies.config import DEFAULT_CONFIG
@@ -19,7 +18,7 @@ from raylite.policies.errors import (
     NotAllowed,
 )
 from raylite.policies.placement.replication import Replication
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value, from_failure
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 

@@ -8,9 +8,8 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
-from raylite.policies.query import Answer, OwnSql, Value
+from raylite.policies.query import Answer, OwnSql, Value, from_failure
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.policies.sql.tokens import main_keyword
 from raylite.router.client.sync import Database

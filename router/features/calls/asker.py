@@ -6,10 +6,9 @@ from collections.abc import Callable, Coroutine
 from typing import TypeVar, cast
 
 from raylite.actors.features.calls.protocol import Invoke, Step
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
 from raylite.router.client.sessions import TransactionAsker
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked

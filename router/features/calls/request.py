@@ -11,11 +11,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
 from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned, label
-from raylite.policies.query import Answer, Mode, Statement
+from raylite.policies.query import Answer, Mode, Statement, from_failure
 from raylite.router.execution.after_commit import denial_in
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name

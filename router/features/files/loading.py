@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
 from raylite.policies.features.transfer import Imported, Kind
@@ -44,7 +44,7 @@ async def load(
     """Convert the whole source on this machine, and then have the primary insert it. See `Database.load`."""
     require_extra("loading a table")
     stop = _deadline(database, timeout)
-    target = await describe(database, table, stop.left)
+    target = await describe(database, table, stop.seconds_left)
     encoder, report = Encoder(target, options), partial(_report, stop, progress)
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         upload = Path(folder) / "rows"
@@ -96,13 +96,13 @@ async def export_table(
     if table_format is Format.PARQUET:
         require_extra("writing Parquet")
     stop = _deadline(database, timeout)
-    target = await describe(database, tables[0], stop.left)
+    target = await describe(database, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table!r} to export")
     session = database.with_session(FIRST_PRIMARY)
     select = session.prepare(OwnSql(f"SELECT * FROM {quoted(target.table)}"))
     with Output(path, table_format, stop) as output:
-        async with await select.stream(timeout=max(stop.left, 0.001)) as rows:
+        async with await select.stream(timeout=max(stop.seconds_left, 0.001)) as rows:
             await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
                 size = await on_thread(partial(output.write, batch), stop)

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from raylite.actors.features.files.transfers import Stop
 from raylite.actors.features.vectors import vec1
 from raylite.actors.features.vectors.catalog import column_key
 from raylite.actors.platform import machine
+from raylite.actors.platform.stop import Stop
 from raylite.actors.sqlite.vector_guard import check_table
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -224,10 +224,10 @@ class _Work:
 
     def _seconds(self) -> float:
         self._check()
-        return min(max(self._stop.left, _LEAST_SECONDS), self._timeout)
+        return min(max(self._stop.seconds_left, _LEAST_SECONDS), self._timeout)
 
     def _check(self) -> None:
-        if self._stop.due:
+        if self._stop.is_due:
             raise Interrupted(
                 f"the work on the vector index of {self._table}.{self._column}", "Use a longer timeout."
             )

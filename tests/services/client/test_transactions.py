@@ -16,7 +16,6 @@ import pytest
 from tests.services.driver import Driver
 from tests.services.python_system import PythonSystem
 
-from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.policies import limits
 from raylite.policies.errors import (
     ConstraintError,
@@ -28,7 +27,7 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import Answer, Mode, Query, Statement
+from raylite.policies.query import KEY_BYTES, Answer, Mode, Query, Statement
 from raylite.router.client.sync import Database, Transaction
 from raylite.router.query.router import Router
 

@@ -8,10 +8,10 @@ from tests.services.local_system import LocalSystem
 
 from raylite.actors.host import monitor
 from raylite.actors.host.host import Host
-from raylite.actors.stream.codec import decode_payload, encode_payload, from_failure
+from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies.errors import Cancelled, StatementError
 from raylite.policies.hosting import Assignments
-from raylite.policies.query import Mode, Query, Statement
+from raylite.policies.query import Mode, Query, Statement, from_failure
 from raylite.policies.system import PrimaryConfig
 
 NAMES = ("a", "b", "c")

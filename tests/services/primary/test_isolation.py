@@ -25,10 +25,9 @@ from raylite.actors.scheduler import resources as shared
 from raylite.actors.scheduler.resources import SharedSqlite
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.stream.codec import from_failure
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError, TransactionLost
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
 
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 ENDLESS = f"{COUNT} SELECT max(i) FROM n"

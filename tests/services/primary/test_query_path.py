@@ -13,10 +13,9 @@ import uvloop
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, StatementError
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, from_failure
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"

@@ -11,14 +11,13 @@ from tests.services.cold.test_archiving import ColdSystem, archiving_of
 from tests.services.cold.test_compaction import begin, restarted, run, trimmed
 from tests.services.local_system import LocalSystem
 
-from raylite.actors.core.idempotency import KEY_BYTES
 from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
-from raylite.policies.query import Answer, Query
+from raylite.policies.query import KEY_BYTES, Answer, Query
 
 KEY = b"k" * KEY_BYTES
 INSERT = "INSERT INTO t VALUES (77) RETURNING n + 1"

@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, decode_pages, encode, encode_members
-from raylite.actors.core.idempotency import KEY_BYTES, encode_notes
+from raylite.actors.core.idempotency import encode_notes
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.query import KEY_BYTES
 from raylite.policies.quorum import Members
 
 PAGE_BYTES = 64

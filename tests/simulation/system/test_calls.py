@@ -17,7 +17,6 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.features.calls import process
 from raylite.actors.features.calls.group import CallGroup
 from raylite.actors.platform import machine
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import (
@@ -33,7 +32,7 @@ from raylite.policies.errors import (
     UnsupportedVersion,
 )
 from raylite.policies.features.calls import PYTHON, Call, label
-from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement
+from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, from_failure
 from raylite.policies.system import primary_name
 from raylite.router.features.calls.pickling import dump_request
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final, Self, cast
 
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import translated
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format

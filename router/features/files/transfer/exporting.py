@@ -19,7 +19,7 @@ import apsw
 import msgspec
 
 from raylite.actors.features.feed.store import remove_feed
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START
@@ -101,7 +101,7 @@ class Exporter:
         raise last
 
     async def _fetch_from(self, way: Way, image: Path) -> str:
-        request = OpenExport(self._database_id, self._bookmark, self._stop.left)
+        request = OpenExport(self._database_id, self._bookmark, self._stop.seconds_left)
         opened = await way.ask(request, Opened)
         async with closing(way, opened.transfer):
             digest = await self._wait(way, opened)
@@ -142,7 +142,7 @@ class Exporter:
     def _write(self, image: Path, text: Path, selection: Selection) -> None:
         done = told = 0
         with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
-            statements = dump(image, selection, lambda: self._stop.due)
+            statements = dump(image, selection, lambda: self._stop.is_due)
             for statement in chain([EXPORT_START], statements, [EXPORT_END]):
                 done += file.write(statement.encode() + b"\n")
                 if done - told >= _TELL_BYTES:

@@ -12,7 +12,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -96,7 +96,7 @@ class Importer:
             opened = await way.ask(OpenImport(self._database_id, kind, size), Opened)
             async with closing(way, opened.transfer):
                 await self._send(way, opened, path)
-                request = RunImport(opened.transfer, digest, self._stop.left, name, keeps_results)
+                request = RunImport(opened.transfer, digest, self._stop.seconds_left, name, keeps_results)
                 return await self._apply(way, request, size)
 
         return await restarting(self._router, self._database_id, self._stop, attempt)

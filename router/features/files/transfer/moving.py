@@ -11,16 +11,15 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raylite.actors.features.files.transfers import Stop
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import token_hex
+from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import translated
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, ParameterError, Unreachable
 from raylite.policies.features.transfer import CloseTransfer, TransferReply, TransferRequest
-from raylite.policies.query import Failure, Mode, Query, Statement
+from raylite.policies.query import Failure, Mode, Query, Statement, from_failure
 from raylite.router.query.router import Router
 
 T = TypeVar("T")
@@ -116,7 +115,7 @@ class Way:
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
         """The answer, whatever it is, within `seconds` if they are given; raises also `NoReply`."""
         self.stop.check()
-        given = min(limits.TRANSFER_CALL_SECONDS, self.stop.left) if seconds is None else seconds
+        given = min(limits.TRANSFER_CALL_SECONDS, self.stop.seconds_left) if seconds is None else seconds
         return await self.router.request(self.actor, request, given)
 
 
@@ -131,7 +130,7 @@ async def restarting(router: Router, database_id: str, stop: Stop, transfer: Cal
             return await transfer()
         await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
         stop.check()
-        seconds = min(stop.left, router.config.query_seconds)
+        seconds = min(stop.seconds_left, router.config.query_seconds)
         reply = await router.ask(
             Query(database_id, Mode.RUN, (Statement("SELECT 1", ()),), "", seconds, True)
         )
@@ -191,7 +190,7 @@ async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
         if stop is not None:
-            stop.ask()
+            stop.cancel()
         await asyncio.gather(task, return_exceptions=True)
         raise
 

@@ -13,8 +13,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.features.files.transfers import Stop
 from raylite.actors.platform import machine
+from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError

@@ -9,8 +9,8 @@ import apsw
 
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
-from raylite.actors.features.files.transfers import Stop
 from raylite.actors.features.vectors.files import reduce_indexes
+from raylite.actors.platform.stop import Stop
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.snapshot import Snapshot
@@ -54,7 +54,7 @@ def make_portable(path: Path, stop: Stop) -> None:
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     connection = viewed(opened)
     try:
-        connection.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
+        connection.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
         add_file_functions(opened)
         if reduce_indexes(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
@@ -82,7 +82,7 @@ def _rebuild(path: Path, target: Path, stop: Stop) -> None:
     try:
         source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-        source.set_progress_handler(lambda: stop.due, _PROGRESS_STEPS)
+        source.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
         view = viewed(source)
         add_file_functions(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")

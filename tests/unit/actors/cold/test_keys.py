@@ -14,10 +14,11 @@ from raylite.actors.cold.boot import advance
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
-from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
+from raylite.actors.core.idempotency import Keys, encode_notes
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation
+from raylite.policies.query import KEY_BYTES
 
 KEY, LATER = b"k" * KEY_BYTES, b"l" * KEY_BYTES
 

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.idempotency import KEY_BYTES, Keys, encode_notes
+from raylite.actors.core.idempotency import Keys, encode_notes
 from raylite.policies.errors import Corrupt
+from raylite.policies.query import KEY_BYTES
 
 
 def key(number: int) -> bytes:

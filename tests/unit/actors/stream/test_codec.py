@@ -24,14 +24,22 @@ from raylite.actors.stream.codec import (
     append_payload,
     decode_payload,
     encode_payload,
-    from_failure,
-    to_failure,
 )
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import ConstraintError, Error, NoReply, ParameterError
 from raylite.policies.features.transfer import OpenExport, RunImport
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, StatementMeta
+from raylite.policies.query import (
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Rows,
+    Statement,
+    StatementMeta,
+    from_failure,
+    to_failure,
+)
 
 PLACE = origin("db")
 META = StatementMeta(0.5, 1, 7, True, 8192, None, 2)

@@ -15,7 +15,7 @@ from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append
 from raylite.actors.core.messages import Append, Appended, Inspect, Joined
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
-from raylite.actors.stream.codec import Payload, to_failure
+from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
 from raylite.actors.stream.hello import Endpoint, Identity, derive_key
 from raylite.actors.stream.server import Distance, Server, connect, report_crash
@@ -32,7 +32,7 @@ from raylite.policies.errors import (
     Unauthorized,
     Unreachable,
 )
-from raylite.policies.query import Failure, Mode, Query, Statement
+from raylite.policies.query import Failure, Mode, Query, Statement, to_failure
 
 
 @pytest.fixture(params=LOOPS)

@@ -18,7 +18,7 @@ import pytest
 
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.idempotency import KEY_BYTES, Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
@@ -26,7 +26,7 @@ from raylite.actors.storage.generation import Generation, Replay
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.query import Mode, Query, Statement
+from raylite.policies.query import KEY_BYTES, Mode, Query, Statement
 
 DATABASE = "d0c"
 VFS_NAME = "numbered"

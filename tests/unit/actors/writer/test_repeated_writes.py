@@ -11,7 +11,7 @@ import pytest
 
 from raylite.actors.core.chunk import Kind, decode_header, notes_of
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
-from raylite.actors.core.idempotency import KEY_BYTES, Keys
+from raylite.actors.core.idempotency import Keys
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
@@ -20,7 +20,7 @@ from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, KeyForgotten, OutcomeNotKept, StatementError, StorageFull
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.policies.query import KEY_BYTES, Mode, Query, Statement, Value
 
 DATABASE = "d0c"
 KEY, OTHER = b"k" * KEY_BYTES, b"o" * KEY_BYTES

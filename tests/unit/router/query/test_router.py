@@ -27,8 +27,6 @@ from tests.unit.router_world import (
 )
 from tests.unit.virtual_loop import now, run
 
-from raylite.actors.core.idempotency import KEY_BYTES
-from raylite.actors.stream.codec import from_failure
 from raylite.policies import limits
 from raylite.policies.errors import (
     Cancelled,
@@ -48,7 +46,16 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement
+from raylite.policies.query import (
+    KEY_BYTES,
+    NEEDS_WRITER,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Statement,
+    from_failure,
+)
 from raylite.router.query.ports import Reply
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit

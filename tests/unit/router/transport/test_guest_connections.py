@@ -18,12 +18,12 @@ from raylite.actors.cluster.locations import Locations
 from raylite.actors.service import service as services
 from raylite.actors.service.service import Hosting, Service
 from raylite.actors.stream import trunk_pool
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload, from_failure
+from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Handler, Later
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
-from raylite.policies.query import Failure, Mode, Query, Statement
+from raylite.policies.query import Failure, Mode, Query, Statement, from_failure
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.transport import channels, latency

@@ -8,7 +8,7 @@ from contextlib import closing
 import apsw
 import pytest
 
-from raylite.actors.features.files.transfers import Stop
+from raylite.actors.platform.stop import Stop
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.input_files import prepare, read_sql

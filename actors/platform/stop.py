@@ -1,0 +1,39 @@
+"""The deadline and the cancellation flag of long work that runs on other threads, such as an import or export."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raylite.policies.errors import Interrupted
+
+
+class Stop:
+    """Tells work on other threads to stop, after a cancellation or `seconds` from now. Create it on an event loop."""
+
+    def __init__(self, seconds: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._began, self._seconds = self._loop.time(), seconds
+        self._is_cancelled = False
+
+    def cancel(self) -> None:
+        """Make every later `check` raise."""
+        self._is_cancelled = True
+
+    @property
+    def seconds_left(self) -> float:
+        """Seconds until the deadline. Unlike `deadline - now`, this cannot round to more than the timeout."""
+        return self._seconds - (self._loop.time() - self._began)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the work was cancelled or has timed out."""
+        return self._is_cancelled or self.seconds_left < 0
+
+    def check(self) -> None:
+        """Raise `Interrupted` if the work was cancelled or has timed out. Any thread may call this method."""
+        if self._is_cancelled:
+            raise Interrupted("the import or export")
+        if self.seconds_left < 0:
+            raise Interrupted(
+                "an import or export that exceeded its timeout", "Try again with a longer timeout."
+            )
