@@ -16,9 +16,9 @@ import apsw
 
 from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
-from raylite.actors.sqlite.vector_guard import USE_VECTOR_API
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features import feed
+from raylite.policies.features.vector_guard import USE_VECTOR_API
 
 
 class Use(enum.Enum):

@@ -27,7 +27,7 @@ _REAP_SECONDS: Final = 1.0
 _BOOTSTRAP: Final = """\
 import sys
 _, setup, descriptor, *sys.path = sys.argv
-from raylite.router.features.calls.child import main
+from raylite.router.function_process.child import main
 main(setup, int(descriptor))
 """
 """The process gets this process's module path, which a Ray runtime environment may have changed."""

@@ -15,9 +15,9 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
-from raylite.actors.sqlite.vector_guard import check_statement
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
+from raylite.policies.features.vector_guard import check_statement
 from raylite.policies.sql.tokens import TokenKind, quoted, tokens, unquoted
 
 _INSERT_INTO_SCHEMA: Final = re.compile(

@@ -17,11 +17,11 @@ from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_fore
 from raylite.actors.sqlite.errors import CAUGHT, code_of
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
-from raylite.actors.sqlite.vector_guard import check_table
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, Error, ParameterError, StatementError
 from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
+from raylite.policies.features.vector_guard import check_table
 from raylite.policies.query import Value
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ import msgspec
 
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.vector_guard import creates_requests, internal_names
 from raylite.policies.errors import ParameterError
+from raylite.policies.features.vector_guard import creates_requests, internal_names
 from raylite.policies.features.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, IndexRequest
 from raylite.policies.sql.tokens import quoted, tokens, unquoted
 

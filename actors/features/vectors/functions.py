@@ -15,9 +15,9 @@ from raylite.actors.features.vectors import catalog, vec1
 from raylite.actors.features.vectors.catalog import Build
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.authorizer import Authorizer
-from raylite.actors.sqlite.vector_guard import check_statement
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
+from raylite.policies.features.vector_guard import check_statement
 from raylite.policies.features.vectors import (
     ELEMENT_BYTES,
     MAX_SQUARED_NORM,

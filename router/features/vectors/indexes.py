@@ -15,7 +15,6 @@ from raylite.actors.features.vectors import vec1
 from raylite.actors.features.vectors.catalog import column_key
 from raylite.actors.platform import machine
 from raylite.actors.platform.stop import Stop
-from raylite.actors.sqlite.vector_guard import check_table
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import (
@@ -26,6 +25,7 @@ from raylite.policies.errors import (
     ParameterError,
     Unavailable,
 )
+from raylite.policies.features.vector_guard import check_table
 from raylite.policies.features.vectors import (
     CREATE_REQUESTS,
     ELEMENT_BYTES,

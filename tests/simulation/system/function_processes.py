@@ -9,7 +9,7 @@ from collections import Counter
 from raylite.actors.features.calls.process import POLL_SECONDS
 from raylite.actors.features.calls.protocol import TO_PROCESS, Channel, Ready
 from raylite.actors.platform import machine
-from raylite.router.features.calls.runner import Runner
+from raylite.router.function_process.runner import Runner
 
 START_SECONDS = 0.3
 started: list[SimulatedChild] = []

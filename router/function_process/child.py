@@ -22,7 +22,7 @@ import msgspec
 from raylite.actors.features.calls.process import RECEIVE_BYTES
 from raylite.actors.features.calls.protocol import TO_PROCESS, Channel, Finished, Invoke, Ready, Setup
 from raylite.actors.platform import machine
-from raylite.router.features.calls.runner import Runner
+from raylite.router.function_process.runner import Runner
 
 _PARENT_CHECK_SECONDS: Final = 0.25
 """How long the process can outlive its parent, unless a function holds the GIL."""

@@ -1,0 +1,1 @@
+"""The program that runs the functions of `Database.call` in a child process of the primary."""
