@@ -1,1 +1,1 @@
-"""Protocol state machines: a message and the time in, effects out; no I/O and no await."""
+"""The replication protocol as state machines. Each takes an event and the time, returns effects, and does no I/O."""

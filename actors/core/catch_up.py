@@ -1,6 +1,6 @@
 """Catch-up for peers that are behind the leader's window.
 
-The leader reads the missing pieces from an up-to-date follower and forwards them.
+The leader reads the missing chunks from an up-to-date follower and forwards them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raylite.policies.quorum import Member
 
 
 class Fetch(msgspec.Struct, frozen=True):
-    """Read what follows `after` from `source`, for `peer`; the answer goes to `Leader.fetched`."""
+    """Read the chunks after `after` from `source`, on behalf of `peer`. Pass the reply to `Leader.fetched`."""
 
     peer: str
     source: Member
@@ -29,7 +29,7 @@ class Fetch(msgspec.Struct, frozen=True):
 
 
 class Forward(msgspec.Struct, frozen=True):
-    """Send an `Append` with pieces that a follower read for this peer."""
+    """Send `peer` an `Append` with the chunks that were fetched for it from another follower."""
 
     peer: str
     number: int
@@ -48,7 +48,7 @@ class Rebase(msgspec.Struct, frozen=True):
 
 
 class CatchingUp:
-    """Chooses the follower to read from, and checks which of its pieces are safe to forward."""
+    """Chooses the follower to read from, and checks which of its chunks are safe to forward."""
 
     def __init__(
         self, window: Window, peers: dict[str, Peer], commit_index: CommitIndex, shipping: Shipping
@@ -57,7 +57,7 @@ class CatchingUp:
         self._commit_index, self._shipping = commit_index, shipping
 
     def begin(self, peer: Peer, after: Bookmark, now: float) -> list[Fetch]:
-        """Fetch the pieces that follow `after` for this peer. If there is no source, the next tick retries."""
+        """Fetch the chunks that follow `after` for this peer. If there is no source, the next tick retries."""
         peer.catch_up(after, now)
         peer.agreed = self._window.start
         source = None if peer.full else self._choose_source(peer, after)
@@ -67,7 +67,7 @@ class CatchingUp:
         return [Fetch(peer.id, source, after)]
 
     def begin_behind_window(self, now: float) -> list[Fetch]:
-        """Start a catch-up for each streaming peer whose next piece has left the window."""
+        """Start a catch-up for each streaming peer whose next chunk has left the window."""
         behind = [
             peer
             for peer in self._peers.values()
@@ -83,7 +83,7 @@ class CatchingUp:
         return []
 
     def forward(self, peer: Peer, reply: m.Chunks, chunks: Sequence[Chunk], now: float) -> list[Forward]:
-        """Forward the fetched pieces that are known to belong to this leader's log."""
+        """Forward the fetched chunks that are known to belong to this leader's log."""
         count = next(
             (i for i, chunk in enumerate(chunks) if not self.is_own(chunk.position, peer.agreed)), len(chunks)
         )
@@ -114,13 +114,13 @@ class CatchingUp:
         return self._shipping.push(peer, now)
 
     def _mark(self, chunks: Sequence[Chunk]) -> Bookmark:
-        """The confirmed mark for a message with these pieces, no further than their last whole entry."""
+        """Return the commit position to send with these chunks, capped at their last complete entry."""
         committed = self._commit_index.position
         whole = next((chunk.position for chunk in reversed(chunks) if chunk.last), committed)
         return min(whole, committed, key=lambda position: position.sequence)
 
     def _choose_source(self, peer: Peer, after: Bookmark) -> Member | None:
-        """A follower whose log is this leader's up to the window, and to `after` if that is in it."""
+        """Return a follower whose log matches the leader's up to the window, and up to `after` if that is later."""
         needed = max(self._window.first, self._window.find(after) or 0)
         sources = [
             one.member
@@ -133,6 +133,6 @@ class CatchingUp:
         return sources[self._shipping.number % len(sources)] if sources else None
 
     def is_own(self, position: Bookmark, agreed: Bookmark) -> bool:
-        """Return whether a follower's position is certainly in this log. The two logs match up to `agreed`."""
+        """Return whether a follower's position is certainly in this log. The two logs match up to `matched`."""
         before = (position.epoch, position.sequence) <= (agreed.epoch, agreed.sequence)
         return before or self._window.find(position) is not None

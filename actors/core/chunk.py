@@ -1,8 +1,8 @@
 """The encoding of log entries.
 
-An entry is one committed transaction. A large entry is split into pieces that share its sequence number, and the piece
-with the LAST flag completes it. A piece's position (`position`) is a bookmark whose digest covers the log up to and
-including that piece, so a digest identifies one prefix of one log.
+An entry is one committed transaction. A large entry is split into chunks that share its sequence number, and the chunk
+with the LAST flag completes it. A chunk's position is a bookmark whose digest covers the log up to and including that
+chunk, so a digest identifies one prefix of one log.
 
 Layout, big-endian (docs/internals/formats.md): header, extra, page numbers (u32 each), pages.
 """
@@ -22,7 +22,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored
 
 VERSION = 2
-"""New pieces have this version. Digests cover a piece's bytes, so older pieces are never converted."""
+"""The layout version of new chunks. Digests cover a chunk's bytes, so older chunks are never converted."""
 _HEADER = struct.Struct(">BBBBIQIQIIII")
 _LAST = 1
 
@@ -40,14 +40,15 @@ _KINDS = {int(kind): kind for kind in Kind}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The header of a piece.
+    """The header of a log chunk.
 
     Attributes:
-        number: The index of the piece within its entry.
+        number: The index of the chunk within its entry.
         time_us: Unix time. It decreases along a log only where the leader's clock was set back.
         page_size: Bytes per page.
         database_pages: The size of the database after the entry.
-        extra: The encoded members for MEMBERS. The idempotency notes for EMPTY and for the last piece of a WRITE.
+        extra: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the idempotency keys and
+            outcomes of the entry's writes.
     """
 
     kind: Kind
@@ -63,7 +64,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """The metadata of a piece that the protocol needs. `size` is its encoded length in bytes."""
+    """The metadata of a chunk that the protocol needs. `size` is its encoded length in bytes."""
 
     position: Bookmark
     kind: Kind
@@ -75,14 +76,14 @@ class Chunk(msgspec.Struct, frozen=True):
 
 
 class Pages(msgspec.Struct, frozen=True):
-    """The pages of one piece: numbers (from 1), and their contents in the same order, page_size bytes each."""
+    """The pages of one chunk: their page numbers (from 1), and their contents in the same order."""
 
     numbers: Sequence[int]
     contents: Sequence[bytes | memoryview]
 
 
 def encode(header: Header, pages: Pages) -> bytes:
-    """The bytes of a piece."""
+    """Encode a log chunk."""
     count = len(pages.numbers)
     head = _HEADER.pack(
         header.version, header.kind, _LAST if header.last else 0, 0, header.epoch, header.sequence, header.number,
@@ -92,7 +93,7 @@ def encode(header: Header, pages: Pages) -> bytes:
 
 
 def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
-    """The header and the count of pages; raises `Corrupt` on anything that `encode` does not write."""
+    """Return a chunk's header and page count. Raise `Corrupt` unless `encode` could have written the bytes."""
     if len(encoded) < _HEADER.size:
         raise Corrupt(
             "a chunk of a log entry",
@@ -134,7 +135,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
 
 
 def check_version(encoded: bytes | memoryview, what: str) -> None:
-    """Raise `UnsupportedVersion` for a stored piece of an unknown version.
+    """Raise `UnsupportedVersion` for a stored chunk of an unknown version.
 
     Call this once a checksum has shown the bytes to be intact. Without one, `decode_header` cannot tell a new version
     from a flipped bit.
@@ -148,9 +149,10 @@ def _where(epoch: int, sequence: int, number: int) -> str:
 
 
 def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
-    """Header and pages; the contents are views into `encoded`, without a copy. Raises `Corrupt`.
+    """Return a chunk's header and pages, or raise `Corrupt`. The page contents are views into `encoded`.
 
-    Page numbers ascend from 1 to the size of the database at most, so that a page can be written where it says.
+    The page numbers are checked to ascend and to lie within the database, so the caller can write each page at its
+    offset without another check.
     """
     header, count = decode_header(encoded)
     view = memoryview(encoded)
@@ -178,16 +180,16 @@ def runs(pages: Pages) -> Iterator[tuple[int, bytes]]:
 
 
 def notes_of(header: Header) -> bytes:
-    """The notes that this piece carries of writes with a key, see `Keys`; empty if it carries none."""
+    """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
     if header.kind is Kind.MEMBERS or not header.extra:
         return b""
-    if header.version == 1:  # one bare note instead of an array of notes
+    if header.version == 1:  # version 1 stores a single outcome instead of an array
         return msgspec.msgpack.encode([header.extra])
     return header.extra
 
 
 def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
-    """Return the metadata of the piece that follows `previous`. Raise `Corrupt` if it is out of order."""
+    """Return the metadata of the chunk that follows `previous`. Raise `Corrupt` if it is out of order."""
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
         raise Corrupt(
@@ -201,7 +203,7 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
 
 
 def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
-    """`describe` along a run of pieces, each following the one before it."""
+    """Return the metadata of the consecutive encoded chunks that follow `previous`. See `describe`."""
     found: list[Chunk] = []
     for one in encoded:
         chunk = describe(previous, one)
@@ -211,7 +213,7 @@ def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> l
 
 
 def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
-    """Raises `Corrupt` unless `chunks`, if there are any, end at `end`, as their sender says."""
+    """Raise `Corrupt` if there are chunks and they do not end at `end`, the position that their sender claims."""
     if chunks and chunks[-1].position != end:
         raise Corrupt(
             "a replication message",
@@ -221,7 +223,7 @@ def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
 
 
 def count_same(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
-    """Return the length of the common prefix of two runs that start at the same position."""
+    """Return the length of the common prefix of two chunk sequences that start at the same position."""
     count = 0
     for one, other in zip(mine, theirs, strict=False):
         if one.position.digest != other.position.digest:
@@ -231,12 +233,12 @@ def count_same(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
 
 
 def encode_members(members: Members) -> bytes:
-    """Members as an entry's `extra`."""
+    """Encode a membership for the `extra` field of a MEMBERS entry."""
     return msgspec.msgpack.encode(members)
 
 
 def decode_members(extra: bytes) -> Members:
-    """The members in an entry's `extra`; raises `Corrupt` if they are none."""
+    """Decode the membership in the `extra` field of a MEMBERS entry. Raise `Corrupt` if it is invalid."""
     try:
         return msgspec.msgpack.decode(extra, type=Members)
     except (ValueError, RecursionError) as error:

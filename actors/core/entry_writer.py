@@ -13,7 +13,7 @@ from raylite.policies.quorum import Members
 
 
 class Span(msgspec.Struct, frozen=True):
-    """A piece whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
+    """A chunk whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
 
     header: Header
     numbers: Sequence[int]
@@ -21,12 +21,15 @@ class Span(msgspec.Struct, frozen=True):
     read: Callable[[int], bytes]
 
     def load(self) -> bytes:
-        """The piece's bytes."""
+        """Read the pages from the WAL and return the encoded chunk."""
         return encode(self.header, Pages(self.numbers, [self.read(frame) for frame in self.frames]))
 
 
 class NewChunk(Chunk, frozen=True, kw_only=True):
-    """A new piece. `source` holds the bytes of a single-piece entry, and otherwise refers to the WAL."""
+    """A chunk that the leader has just created.
+
+    `source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
+    """
 
     source: bytes | Span
 
@@ -38,7 +41,7 @@ class EntryWriter:
     earlier timestamps were wrong.
 
     Attributes:
-        tail: The position after the last piece.
+        tail: The position after the last chunk.
         whole: The position after the last complete entry. Any thread may read it.
     """
 
@@ -49,11 +52,11 @@ class EntryWriter:
         self._shown_us = 0
 
     def empty(self, notes: bytes = b"", version: int = VERSION) -> NewChunk:
-        """Create an entry without pages: the first of an epoch, or a keyed write that changed nothing."""
+        """Create an entry without pages: the first of an epoch, or one that only logs idempotency keys."""
         return self._special(Kind.EMPTY, notes, None, version)
 
     def members(self, members: Members) -> NewChunk:
-        """An entry that changes the members."""
+        """Create an entry that changes the membership."""
         return self._special(Kind.MEMBERS, encode_members(members), members)
 
     def write(
@@ -64,9 +67,14 @@ class EntryWriter:
         read: Callable[[int], bytes],
         notes: bytes = b"",
     ) -> Iterator[NewChunk]:
-        """The pieces of one commit. pages: (page number, WAL frame), ascending; read: the page in a frame.
+        """Yield the chunks of the log entry for one SQLite commit.
 
-        notes: of writes with a key, see `Keys`; the last piece carries them.
+        Args:
+            page_size: Bytes per page.
+            database_pages: The size of the database after the commit.
+            pages: Pairs of a page number and its WAL frame, in ascending order of page number.
+            read: Returns the page in a WAL frame.
+            notes: The encoded idempotency keys and outcomes of the commit's writes. The last chunk carries them.
         """
         per_chunk = max(1, CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)

@@ -1,7 +1,7 @@
-"""A durability follower's part in one database: promise, append, lease (docs/internals/protocol.md).
+"""A follower's state machine for one database: promises, appends and leases (docs/internals/protocol.md).
 
-Messages in, effects out. The shell carries effects out in order, and lets a `Reply` leave only when everything stored
-before it is synced. `Allegiance` knows whom the follower follows: the epoch promised, and the lease given.
+It takes messages and returns effects. The caller must carry out the effects in order, and may send a reply only after
+everything stored before it has been fsynced. In each effect, `to` identifies the request that is being answered.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from raylite.policies.errors import Corrupt
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """Answer the request that `to` stands for, once all stored before is synced."""
+    """Send `message` in reply to the request `to`, once everything stored before it has been fsynced."""
 
     to: object
     message: m.FromFollower
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Answer `to` with the bytes of these pieces (a `Chunks` message), in order."""
+    """Read these chunks from their journal locations, and send them in order as a `Chunks` reply to `to`."""
 
     to: object
     after: Bookmark
@@ -41,7 +41,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Search(msgspec.Struct, frozen=True):
-    """Answer `to` with up to about `limit` bytes of what follows `after`, in a part that only the disk knows."""
+    """Scan the journal for about `limit` bytes of unindexed chunks after `after`, and send them in reply to `to`."""
 
     to: object
     after: Bookmark
@@ -54,7 +54,7 @@ Effect = Store | Reply | Load | Search
 
 
 def refusal_for_room(message: m.ToFollower) -> m.DiskFull | None:
-    """What to answer a leader whose request is not looked at, for a full disk could not store what it leads to."""
+    """Return the reply to a request that a full disk keeps from being processed, if its type has such a reply."""
     match message:
         case m.Append() | m.Promise() | m.Rebase():
             return m.DiskFull(message.database, message.number, message.epoch)
@@ -63,12 +63,17 @@ def refusal_for_room(message: m.ToFollower) -> m.DiskFull | None:
 
 
 class FollowerLog:
-    """One database in one follower.
+    """A follower's protocol state for one database.
 
-    has_room, wall_us: whether its disk has room, and what its wall clock shows, as leaders are told; set from outside.
-    recovered: the log was read from disk at `started`. See `Promised.unverified_seconds`.
+    A request with an epoch below `promised` changes nothing. Once the log is discarded or its database is dropped, the
+    follower never again answers for that log. Pass `recovered` if the log was read from disk at the time `started` (see
+    `Promised.unverified_seconds`).
 
-    Invariants: an epoch below `promised` changes nothing; what is given up or dropped is never answered for again.
+    Attributes:
+        gave_up: The log was corrupt and has been discarded.
+        dropped: The database has been deleted.
+        has_room: Whether the disk has free space, as reported to leaders. The caller sets it.
+        wall_us: The follower's wall clock, as reported to leaders. The caller sets it.
     """
 
     describe = staticmethod(describe_all)
@@ -97,26 +102,26 @@ class FollowerLog:
 
     @property
     def index(self) -> LogIndex:
-        """The newest part of what is held."""
+        """The in-memory index of the newest part of the log."""
         return self.held.index
 
     @property
     def base(self) -> Bookmark:
-        """The place that the whole log follows."""
+        """The position after which the log starts."""
         return self.held.base
 
     @property
     def committed(self) -> Bookmark:
-        """The newest entry that is known to be confirmed."""
+        """The newest entry that this follower knows to be committed."""
         return self.held.committed
 
     @property
     def promised(self) -> int:
-        """The highest epoch that was promised."""
+        """The highest epoch that this follower has promised."""
         return self.allegiance.promised
 
     def lease_seconds(self, now: float) -> float:
-        """How long the lease that was given still runs, 0 if none does."""
+        """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
         return self.allegiance.lease_seconds(now)
 
     def missed_seconds(self, now: float) -> float:
@@ -132,11 +137,11 @@ class FollowerLog:
         return self.missed_seconds(math.inf) > 0
 
     def unled_seconds(self, now: float) -> float:
-        """For how long no leader has had a lease, nor has anybody asked this follower to join."""
+        """Return the seconds since the last lease expired or the last `Join` arrived, whichever is later."""
         return now - max(self.allegiance.leased_until, self._joined_at)
 
     def receive(self, message: m.ToFollower, to: object, now: float) -> list[Effect]:
-        """The effects of one request; `to` names it in the reply. Raises `Corrupt`, unchanged, on a bad append."""
+        """Handle the request `to` and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         match message:
             case m.Join():
                 self._joined_at = now
@@ -164,24 +169,27 @@ class FollowerLog:
                 return [Reply(to, m.Released(self.database)), *self.tick(now)]
 
     def conflicts_with(self, history: History) -> bool:
-        """Return whether this log and a confirmed history have diverged, so that neither continues the other."""
+        """Return whether this log and a committed history have diverged, so that neither continues the other."""
         own = History(self.committed, self.index.epochs)
         return history.contradicts(self.committed) or own.contradicts(history.end)
 
     def joins_anew(self, message: m.Join) -> bool:
-        """Whether this log is gone, or makes way for an empty one; what is deleted stays so."""
+        """Return whether this `Join` needs a new incarnation, because the log is discarded or is to be replaced.
+
+        A deleted database is never joined again.
+        """
         return not self.dropped and (self.gave_up or message.former == self.incarnation)
 
     @property
     def waits(self) -> bool:
-        """Whether somebody waits for a promise, so that `tick` has something to do before the next message."""
+        """Whether a promise request is waiting for the lease to expire. Only then does `tick` have work to do."""
         return bool(self.allegiance.waiting)
 
     def tick(self, now: float) -> list[Effect]:
-        """Promises that waited for a lease which is over by now; call it at least every tenth of a lease."""
+        """Answer the deferred promise requests if the lease has expired. Call this at least ten times per lease."""
         return [effect for asked in self.allegiance.due(now) for effect in self._answer(asked, now)]
 
-    # Whether the database is known here
+    # Joining, bootstrapping and dropping
 
     def _knows(self, incarnation: str) -> bool:
         return incarnation == self.incarnation and not (self.gave_up or self.dropped)
@@ -215,7 +223,7 @@ class FollowerLog:
         return [StoreGaveUp()]
 
     def _found(self, message: m.Bootstrap, to: object) -> list[Effect]:
-        """Behind a base nobody goes on with an epoch below that of its entry."""
+        """Bootstrap the log. If it starts after a base, also promise the epoch of that entry."""
         followed = self._follow(message.base.position.epoch) if message.base else []
         stored = self.held.found(message.members, message.base)
         return [*followed, *stored, Reply(to, m.Bootstrapped(self.database))]
@@ -275,7 +283,7 @@ class FollowerLog:
         if self._unverified_since is not None and self._is_up_to_date(message):
             self._unverified_since = None
         founded = self.held.index.members is not None
-        # The end of this very append, never the own tail: what lies behind it may be another leader's.
+        # Acknowledge the end of this append, never the log's tail: later entries may come from another leader.
         position = message.position
         answer = m.Appended(
             self.database,
@@ -290,9 +298,10 @@ class FollowerLog:
         return [*effects, Reply(to, answer)]
 
     def _is_up_to_date(self, message: m.Append) -> bool:
-        """A leader knows all confirmed entries only after it has confirmed one in its own epoch.
+        """Return whether this append proves that the log has every committed entry.
 
-        Appends that catch a follower up carry a lowered mark, at their own last entry, so they prove nothing.
+        A leader knows all committed entries only after it has committed one in its own epoch. Catch-up appends prove
+        nothing, because their commit position is capped at their own last entry.
         """
         is_current = not message.chunks or message.committed.sequence <= message.previous.sequence
         return is_current and message.committed.epoch == message.epoch and self.committed == message.committed
@@ -303,7 +312,7 @@ class FollowerLog:
         return self.held.trim(message.held)
 
     def _follow(self, epoch: int) -> list[Store]:
-        """A leader of a higher epoch is thereby promised it."""
+        """Promise `epoch` if it is higher than the promised epoch. A message from its leader implies the promise."""
         return self.allegiance.promise(epoch) if epoch > self.promised else []
 
     def _mismatch(self, message: m.Append) -> m.Mismatch:
@@ -326,13 +335,13 @@ class FollowerLog:
         return Reply(to, self.missing(after))
 
     def missing(self, after: Bookmark) -> m.Missing:
-        """That the log holds no such place, and what it holds."""
+        """Return the reply to a read after a position that is not in the log. It states the range of the log."""
         start = self.held.start if self.base.sequence else None
         return m.Missing(self.database, after, self.base, self.index.tail, start)
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """A lease given to the leader of `epoch`, who holds the lock of `directory`, until the clock shows `until`."""
+    """A lease granted to the leader of `epoch`, which holds the lock on `directory`. It expires at `until`."""
 
     epoch: int
     directory: str
@@ -340,16 +349,17 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """Somebody wants a promise; `to` names the request in the reply."""
+    """A promise request that has not been answered yet. `to` identifies the request in the reply."""
 
     message: m.Promise
     to: object
 
 
 class Allegiance:
-    """One follower's promise and lease in one database. waiting: those who want a promise once the lease is over.
+    """The epoch that a follower has promised for one database, and the lease that it has granted.
 
-    Invariants: `promised` never falls; no promise may be answered while a lease given to another directory runs.
+    `promised` never decreases. No promise is granted while a lease of another directory is valid: such requests stay in
+    `waiting` until the lease expires.
     """
 
     def __init__(
@@ -365,12 +375,15 @@ class Allegiance:
         return Lease(self.promised, "", started + m.MIN_LEASE_SECONDS if self.promised else started)
 
     def promise(self, epoch: int) -> list[Store]:
-        """From now on no lower epoch than this, which is higher than all before, is accepted."""
+        """Reject all epochs below `epoch` from now on. It must be higher than every epoch promised before."""
         self.promised = epoch
         return [StorePromise(epoch)]
 
     def waits(self, asked: Asked, now: float) -> bool:
-        """Whether the lease of another directory runs; then `asked` is kept, in place of that directory's last wish."""
+        """Defer the request and return True if another directory holds a valid lease.
+
+        The request replaces an earlier deferred request from the same directory.
+        """
         directory = asked.message.directory
         if now >= self._lease.until or directory == self._lease.directory:
             return False
@@ -379,35 +392,38 @@ class Allegiance:
         return True
 
     def due(self, now: float) -> list[Asked]:
-        """Who waited for a lease that is over by now, the highest epoch first."""
+        """Remove and return the deferred requests, highest epoch first, if the lease has expired."""
         if not self.waiting or now < self._lease.until:
             return []
         waiting, self.waiting = self.waiting, []
         return sorted(waiting, key=lambda asked: asked.message.epoch, reverse=True)
 
     def renew(self, epoch: int, directory: str, now: float) -> bool:
-        """Whether the lease runs anew; the leader is told, since it counts on what it believes to have."""
+        """Renew the lease unless a promise request is waiting, and return whether it was renewed.
+
+        The result must be reported to the leader, which serves reads on the strength of its leases.
+        """
         if self.waiting:
             return False
         self._lease = Lease(epoch, directory, now + self._grant_seconds)
         return True
 
     def release(self, epoch: int, now: float) -> None:
-        """The leader of `epoch` gives its lease up."""
+        """End the lease now if the leader of `epoch` holds it."""
         if self._lease.epoch == epoch:
             self._lease = Lease(epoch, "", now)
 
     def end(self, now: float) -> None:
-        """The database is deleted: nobody has a lease, and nobody waits for one."""
+        """End the lease and drop the deferred requests, because the database has been deleted."""
         self._lease, self.waiting = Lease(self.promised, "", now), []
 
     @property
     def leased_until(self) -> float:
-        """When the last lease that was given ends, or ended."""
+        """The expiry time of the most recent lease, which may be in the past."""
         return self._lease.until
 
     def lease_seconds(self, now: float) -> float:
-        """How long the lease that was given still runs, 0 if none does."""
+        """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
         return max(0.0, self._lease.until - now)
 
     def missed_seconds(self, now: float) -> float:

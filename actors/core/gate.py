@@ -1,6 +1,6 @@
 """Query admission and the output gate (docs/internals/protocol.md).
 
-Each response has a mark: the newest log entry that its query may have seen. The gate holds the response until that
+Each response has a log position: the newest entry that its query may have seen. The gate holds the response until that
 entry is committed. The response is replaced by an error if it times out or the primary stops first.
 """
 
@@ -33,9 +33,10 @@ T = TypeVar("T")
 
 
 class Gate(Generic[T]):
-    """A queue of at most `bound` waiters, ordered by mark and then by arrival.
+    """A queue of at most `bound` waiters, each waiting for a sequence number to be committed.
 
-    Every waiter in the queue has a mark above `mark`. A broken gate is empty.
+    Waiters are ordered by sequence number and then by arrival. Every waiter's number is above `committed_sequence`. A
+    closed queue is empty.
     """
 
     def __init__(self, bound: int) -> None:
@@ -49,9 +50,9 @@ class Gate(Generic[T]):
         return len(self._heap)
 
     def wait(self, sequence: int, waiter: T) -> bool:
-        """Return True if a response with the mark `sequence` may be sent now. Otherwise hold `waiter`.
+        """Return True if the entry `sequence` is already committed. Otherwise queue `waiter` and return False.
 
-        Raises the error that broke the gate, or `Overloaded` if the gate is full. The query has already run at this
+        Raises the error that closed the queue, or `Overloaded` if the queue is full. The query has already run at this
         point, so admission must also count the queries that are still running.
         """
         if self.error is not None:
@@ -68,7 +69,7 @@ class Gate(Generic[T]):
         return False
 
     def committed(self, sequence: int) -> list[T]:
-        """The waiters that may leave now that everything up to `sequence` is confirmed, in order."""
+        """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
         self.mark = max(self.mark, sequence)
         released: list[T] = []
         while self._heap and self._heap[0][0] <= self.mark:
@@ -76,7 +77,7 @@ class Gate(Generic[T]):
         return released
 
     def drop(self, chosen: Callable[[T], bool]) -> list[T]:
-        """Takes out the waiters that are `chosen`, for instance those past their deadline; in order."""
+        """Remove and return, in order, the waiters for which `chosen` is true, such as those past their deadline."""
         ordered = sorted(self._heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
         if dropped:
@@ -85,7 +86,7 @@ class Gate(Generic[T]):
         return dropped
 
     def break_(self, error: Error) -> list[T]:
-        """Close the gate and return all waiters in order. Later calls to `wait` raise the first such `error`."""
+        """Close the queue and return all waiters in order. Later calls to `wait` raise the first such `error`."""
         if self.error is None:
             self.error = error
         return self.drop(lambda _: True)
@@ -100,10 +101,10 @@ class Respond(msgspec.Struct, frozen=True):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """A response that is held at the gate.
+    """A response that is held at the output gate.
 
     Attributes:
-        mark: The newest entry that the query may have seen.
+        position: The newest entry that the query may have seen.
         wrote: Whether the query created a log entry.
         deadline: When the response times out.
         since: If set, the response also times out CONFIRM_SECONDS after this time or after the followers last made
@@ -142,7 +143,7 @@ class Queries:
         """Whether a response waits for a commit or for the lease."""
         return bool(self.leased or self._gate)
 
-    # Before they run
+    # Admission
 
     def admit(self, bookmark: Bookmark | None, now: float, *, goes_on: bool = False) -> None:
         """Admit a query or raise. Call `dismissed` once for each admitted query.
@@ -199,7 +200,7 @@ class Queries:
             raise self._not_primary()
         self._history.check(bookmark)
 
-    # After they ran
+    # Releasing responses
 
     def finished(self, waiting: Waiting, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
@@ -211,11 +212,11 @@ class Queries:
         return []
 
     def committed(self, position: Bookmark, now: float) -> list[Respond]:
-        """The responses that waited for this entry."""
+        """Release the responses that were waiting for the log to be committed up to `position`."""
         return self._release(self._gate.committed(position.sequence), now)
 
     def retry(self, now: float) -> list[Respond]:
-        """The responses that waited for the lease, if it runs again."""
+        """Release the responses that were waiting for the lease, if it is valid again."""
         waiting, self.leased = self.leased, []
         return self._release(waiting, now)
 
@@ -248,7 +249,7 @@ class Queries:
             return waiting.deadline <= now
         return now - max(waiting.since, self._leader.commit_index.agreed_at) >= limits.CONFIRM_SECONDS
 
-    # Refusals
+    # Errors
 
     def _refuse(self, waiting: Waiting) -> Respond:
         error = self._outcome_unknown() if waiting.wrote else self._unavailable()

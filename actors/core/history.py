@@ -12,7 +12,7 @@ from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
 
 _ITEM_BYTES = 180
-"""The Python objects of one digest or epoch."""
+"""The approximate memory that the Python objects of one digest or epoch take."""
 
 
 class History:
@@ -30,7 +30,7 @@ class History:
 
     @property
     def epochs(self) -> tuple[tuple[int, int], ...]:
-        """The table of epochs."""
+        """The epoch table: pairs of an epoch and the sequence number of its first entry."""
         return tuple(self._epochs)
 
     @property
@@ -54,7 +54,7 @@ class History:
             self._digests.popitem(last=False)
 
     def check_database(self, bookmark: Bookmark) -> None:
-        """Raises `BookmarkError` if it is of another database."""
+        """Raise `BookmarkError` if the bookmark belongs to another database."""
         if bookmark.history != self.end.history:
             raise BookmarkError(str(bookmark), "belongs to another database")
 
@@ -80,7 +80,7 @@ class History:
         return bookmark.sequence in self._digests
 
     def contradicts(self, committed: Bookmark) -> bool:
-        """Return whether the log has passed this confirmed entry without including it, which means data loss.
+        """Return whether the log has passed this committed entry without including it, which means data loss.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
@@ -104,6 +104,6 @@ class History:
         return bookmark.sequence == 0 or epoch is None or epoch == bookmark.epoch
 
     def _epoch_of(self, sequence: int) -> int | None:
-        """Return the entry's epoch, or None if the table does not reach it, as in a copy that just started."""
+        """Return the entry's epoch, or None if the table does not reach it, as in a replica that just started."""
         index = bisect_right(self._epochs, sequence, key=lambda entry: entry[1])
         return self._epochs[index - 1][0] if index else None

@@ -1,6 +1,7 @@
-"""The idempotency keys of recent writes and their results (docs/internals/protocol.md).
+"""The idempotency keys of recent writes and their outcomes (docs/internals/protocol.md).
 
-A note is one key followed by the encoded result of its write. Log entries carry the notes of their writes.
+A keyed outcome is an idempotency key followed by the encoded result of its write. Each log entry carries the keyed
+outcomes of its writes.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.query import KEY_BYTES
 
 _NOTE_OVERHEAD_BYTES: Final = 220
-"""The Python objects and the dictionary slot of one note."""
+"""The approximate memory that the Python objects and the dictionary slot of one keyed outcome take."""
 
 
 def encode_notes(notes: Sequence[bytes]) -> bytes:
-    """The notes of one entry as it carries them; empty if there is none."""
+    """Encode the keyed outcomes of one log entry for its header. Return empty bytes if there are none."""
     return msgspec.msgpack.encode(notes) if notes else b""
 
 
@@ -53,7 +54,7 @@ class Keys:
         return self._bytes + len(self._notes) * _NOTE_OVERHEAD_BYTES
 
     def add(self, sequence: int, notes: bytes) -> None:
-        """Add the encoded notes of the next entry. Raise `Corrupt` if they are invalid."""
+        """Add the keyed outcomes of the next entry, as encoded in its header. Raise `Corrupt` if they are invalid."""
         if not notes:
             return
         try:
@@ -65,7 +66,7 @@ class Keys:
         self.remember(sequence, found)
 
     def remember(self, sequence: int, notes: Sequence[bytes]) -> None:
-        """Add the decoded notes of one entry. Raise `Corrupt` if one is truncated."""
+        """Add the decoded keyed outcomes of one entry, evicting the oldest. Raise `Corrupt` if one is truncated."""
         for note in notes:
             if len(note) < KEY_BYTES:
                 raise Corrupt(
@@ -121,7 +122,7 @@ class Keys:
 
 
 def _check(stored: _Stored, sequence: int) -> None:
-    """Raise `Corrupt` unless the notes have unique keys and ascend from the floor to at most `sequence`."""
+    """Raise `Corrupt` unless the keys are unique and their sequence numbers ascend within `floor..sequence`."""
     sequences = [stored.floor, *(at for at, _ in stored.notes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.floor < 0 or sequences[-1] > sequence:

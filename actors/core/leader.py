@@ -1,10 +1,12 @@
-"""The leader of one epoch: ships entries to followers and replicas, and confirms them (docs/internals/protocol.md).
+"""The leader of one epoch, which replicates and commits log entries (docs/internals/protocol.md).
 
-Followers are voters, replicas are learners: the same messages, but only voters count. The leader knows pieces, not
-bytes: effects name pieces by ordinal or carry what was fetched, the shell turns them into `Append`s.
+Followers are voters and replicas are learners: both get the same messages, but only followers count towards a quorum.
+The leader holds only the metadata of chunks. Its effects name chunks by ordinal or carry fetched bytes, and the caller
+turns them into `Append` messages.
 
-`Membership` changes the members, one change at a time, by entries of the log itself: first both sets count, then the
-new one alone. Members count from when they are written; the next step waits until they are confirmed.
+Membership changes use joint consensus, one change at a time. A first log entry makes both the old and the new member
+set count, and a second one only the new set. A membership takes effect when its entry is written, and the next step
+waits until that entry is committed.
 """
 
 from __future__ import annotations
@@ -27,18 +29,21 @@ from raylite.policies.quorum import Member, Members, is_quorum
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """Make an entry of kind MEMBERS and give it to `Leader.propose`."""
+    """Create a MEMBERS entry with this membership, and pass it to `Leader.propose`."""
 
     members: Members
 
 
 class Membership:
-    """Where a change of the members is: it waits for newcomers (`target`), for its entry (`_proposed`), or for a
-    quorum.
+    """The progress of a membership change, which waits for new followers, then for its entry, then for a quorum.
 
-    `_written`: the ordinal that the newest members' entry ends at, 0 once it is confirmed; `_begins`: nothing is
-    confirmed yet, so what was adopted may be held by a follower alone that is no member; `_is_named`: an entry of this
-    reign names the members.
+    Attributes:
+        target: The new member set, while its new followers are catching up.
+        _proposed: The membership whose entry has been requested but not yet written.
+        _written: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is committed.
+        _begins: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a follower that
+            is no longer a member.
+        _is_named: A MEMBERS entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
@@ -51,21 +56,21 @@ class Membership:
 
     @property
     def awaited(self) -> tuple[Member, Member] | None:
-        """Who is to be replaced, and the newcomer that does not hold everything yet; None if that is nobody."""
+        """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
         pairs = zip(self._voters.members.current, self.target, strict=False)
         return next((pair for pair in pairs if pair[0] != pair[1]), None)
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a change was begun, here or by a predecessor, and is not confirmed to have ended."""
+        """Whether a change begun by this leader or an earlier one is not yet known to be complete and committed."""
         changes = self.target or self._proposed or self._voters.members.following
         return bool(changes or self._written or self._begins)
 
     def change(self, following: tuple[Member, ...], now: float) -> list[Propose]:
-        """Begin to replace the members by `following`; newcomers must hold everything confirmed first.
+        """Start to replace the members by `following`. New followers must first store every committed entry.
 
-        Nothing happens while a change is in the log; one that still waits for its newcomers is given up for this one,
-        which is none if the members stay who they are.
+        Nothing happens while another change is in the log. A change that still waits for its new followers is
+        superseded by this one, or cancelled if `following` equals the current members.
         """
         under_way = self._voters.members.following or self._proposed is not None
         if under_way or not self._commit_index.has_committed_in_epoch:
@@ -76,26 +81,29 @@ class Membership:
         return self.newcomers_heard()
 
     def newcomers_heard(self) -> list[Propose]:
-        """Who waits for newcomers goes on once all of them hold what is confirmed."""
+        """Propose the joint membership if every new follower has stored all committed entries."""
         if not self.target or self._proposed is not None or not self._are_ready():
             return []
         target, self.target = self.target, ()
         return self._propose(Members(self._voters.members.current, target))
 
     def name_again(self) -> list[Propose]:
-        """A member missed the founding of its log, and knows no members: one entry of the reign names them to all."""
+        """Propose the current membership again, for a member that missed its bootstrap and so knows no members.
+
+        One such entry per epoch is enough, because it reaches every follower.
+        """
         if self._is_named or self._proposed is not None or not self._commit_index.has_committed_in_epoch:
             return []
         return self._propose(self._voters.members)
 
     def written(self, members: Members, ordinal: int, now: float) -> None:
-        """The entry of these members is in the window and ends at `ordinal`."""
+        """Switch to `members`, whose log entry is now in the window and ends at `ordinal`."""
         self._is_named = True
         self._proposed, self._written = None, ordinal
         self._voters.use(members, now)
 
     def committed(self) -> list[Propose]:
-        """More of the log is confirmed."""
+        """Take the next step of the change, if any, after the commit index has advanced."""
         following = self._voters.members.following
         if self._written > self._commit_index.ordinal:
             return []
@@ -119,19 +127,19 @@ class Membership:
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """Everything up to this entry is confirmed."""
+    """The log is committed up to and including this entry."""
 
     position: Bookmark
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """A higher epoch was promised: this leader is over."""
+    """A follower has promised the higher `epoch`, so this leader must stop."""
 
     epoch: int
 
 
 class Diverge(msgspec.Struct, frozen=True):
-    """Tell a replica that what it holds is not in the log."""
+    """Tell a replica that its last entry is not in the leader's log."""
 
     peer: str
 
@@ -140,11 +148,15 @@ Effect = Ship | Forward | Fetch | Rebase | Committed | Fenced | Diverge | Propos
 
 
 class Leader:
-    """One reign. peers: followers and replicas by id.
+    """The replication state of a primary during its epoch.
 
-    voters: of the peers, those whose word counts; confirmation: how far the log is confirmed.
-    lacks_room: a follower has said that its disk has little room, and not yet that it has more.
-    clock_us: what to add to this process's own seconds, in microseconds, to have the time; None: its own clock tells.
+    Attributes:
+        peers: The followers and replicas, by peer id.
+        voters: The peers that count towards a quorum.
+        commit_index: How far the log is committed.
+        lacks_room: A follower has reported low disk space, and has not yet reported free space again.
+        clock_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that the
+            local wall clock is used.
     """
 
     def __init__(self, database: str, adopted: Adopted, now: float, bounds: Bounds = DEFAULT_BOUNDS) -> None:
@@ -154,7 +166,7 @@ class Leader:
         self.window = Window(adopted.tail)
         self.peers: dict[str, Peer] = {}
         self.voters = self._make_voters(adopted.members, now)
-        # The log may end with the very entry by which the follower that alone holds it is a member no more.
+        # The adopted log may exist only on its source, and end with the entry that removes that follower.
         self.voters.add((adopted.source,), now)
         self.commit_index = CommitIndex(self.window, self.voters, adopted.committed, now)
         self._membership = self._make_membership()
@@ -177,70 +189,70 @@ class Leader:
     def _make_catching_up(self) -> CatchingUp:
         return CatchingUp(self.window, self.peers, self.commit_index, self._shipping)
 
-    # What others may rely on
+    # State
 
     @property
     def members(self) -> Members:
-        """The members that count now."""
+        """The membership that is currently in effect."""
         return self.voters.members
 
     @property
     def changes_members(self) -> bool:
-        """Whether others may count soon, or it is not certain yet who does."""
+        """Whether a membership change is in progress, or the membership is not yet known to be committed."""
         return self._membership.is_under_way
 
     @property
     def awaited(self) -> tuple[Member, Member] | None:
-        """See `Membership.awaited`."""
+        """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
         return self._membership.awaited
 
     def gets_on(self, newcomer: Member, now: float) -> bool:
-        """Whether it answers, and takes what it is sent."""
+        """Return whether a new follower is responsive and accepts appends."""
         peer = self.peers[peer_of(newcomer)]
         return peer.answers(now) and not (peer.full or peer.refuses)
 
     @property
     def heals(self) -> bool:
-        """Whether a follower is about to join anew or to be replaced: it needs this leader for that."""
+        """Whether a follower is about to rejoin or to be replaced, for which this leader must keep running."""
         return self.changes_members or any(one.refuses for one in self.peers.values())
 
     @property
     def conflicts(self) -> dict[Member, Bookmark]:
-        """The followers that hold confirmed entries which this log lacks, with their confirmed marks."""
+        """The followers that hold committed entries which this log lacks, with their commit positions."""
         return {one.member: one.conflict for one in self.peers.values() if one.member and one.conflict}
 
     @property
     def committed(self) -> Bookmark:
-        """The newest confirmed entry."""
+        """The position of the newest committed entry."""
         return self.commit_index.position
 
     @property
     def agreeing(self) -> list[Member]:
-        """The followers whose logs hold this leader's up to where its window begins."""
+        """The followers whose logs match this leader's at least up to the start of its window."""
         return self.voters.holding(self.window.first)
 
     def is_stranded(self, now: float) -> bool:
-        """Whether a quorum says that it does not have the log that was taken over, and nobody answers who does."""
+        """Return whether a quorum reports that it lacks the adopted log, and no responsive follower has it."""
         there = [peer for peer in self.peers.values() if peer.member is not None and peer.connected]
         without = [peer.member for peer in there if peer.member and peer.state is State.CATCHING_UP]
         has_log = any(peer.acked >= self.window.first and peer.answers(now) for peer in there)
         return not has_log and is_quorum(self.members, without)
 
     def has_committed(self, position: Bookmark, agreed: Bookmark) -> bool:
-        """Whether this place, read from one of the `agreeing`, is confirmed, or within an entry that is.
+        """Return whether a position read from one of the `matching_followers` is in a committed entry.
 
-        agreed: where the window began when they were asked for.
+        `matched` is the start of the window at the time when `matching_followers` was evaluated.
         """
         return position.sequence <= self.committed.sequence and self._catching_up.is_own(position, agreed)
 
     def may_answer(self, now: float) -> bool:
-        """Whether the lease runs: no other leader can have confirmed anything by now."""
+        """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
         return not self.fenced and now < self.voters.leased_until()
 
     # Events
 
     def propose(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
-        """New pieces of this reign, in order, each following the last one proposed."""
+        """Append new chunks of this epoch to the log and replicate them. They must follow the last proposed chunk."""
         for chunk in chunks:
             self.window.add(chunk)
             if chunk.members is not None and chunk.last:
@@ -248,16 +260,16 @@ class Leader:
         return [ship for peer in self.peers.values() for ship in self._shipping.pump(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
-        """Begin to replace the members by `following`, unless a change is under way or nothing is confirmed yet."""
+        """Start to replace the members by `following`, unless a change is in the log or nothing is committed yet."""
         return self._membership.change(following, now)
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
-        """A follower's connection is there: find out what it holds."""
+        """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
         return [] if peer is None else [self._shipping.probe(peer, now)]
 
     def follow(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
-        """A replica's connection is there, and it holds the log up to `committed`."""
+        """Start replicating to a newly connected replica that has the log up to `committed`."""
         peer = self.peers[replica] = self._make_replica(replica, committed, now)
         ordinal = self.window.find(committed)
         if ordinal is not None:
@@ -268,7 +280,7 @@ class Leader:
         return self._catching_up.begin(peer, committed, now)
 
     def lost(self, peer_id: str) -> None:
-        """The connection is gone; a replica is forgotten, a follower stays a member."""
+        """Handle a lost connection. A replica is forgotten, but a follower stays a member."""
         peer = self.peers.get(peer_id)
         if peer is None:
             return
@@ -277,13 +289,13 @@ class Leader:
             del self.peers[peer_id]
 
     def isolate(self, peer_id: str, committed: Bookmark, now: float) -> None:
-        """Leave the log of this follower untouched: it has a confirmed entry that this log lacks."""
+        """Leave the log of this follower untouched: it has a committed entry that this log lacks."""
         peer = self.peers[peer_id]
         peer.heard(now)
         peer.isolate(committed)
 
     def missing(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
-        """The shell no longer has the bytes of ordinal `first`, which it was to ship: a follower has them."""
+        """Fetch the chunks from ordinal `first` from a follower, because the caller no longer has their bytes."""
         peer = self.peers.get(peer_id)
         if peer is None:
             return []
@@ -292,7 +304,7 @@ class Leader:
         return self._catching_up.begin(peer, self.window.position(first), now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Heartbeats, and another probe for whoever does not answer; call it every tenth of a lease or more often."""
+        """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
         self._set_clock(now)
         self.lacks_room = any(peer.low for peer in self.peers.values())
         effects: list[Effect] = []
@@ -309,9 +321,11 @@ class Leader:
         return peer.wants_heartbeat(now)
 
     def _set_clock(self, now: float) -> None:
-        """Most clocks may have been wrong when this reign began, as after a start of the machine that all are on.
+        """Correct the clock offset from the median of the followers' clocks.
 
-        What promises told is less exact than what answers to appends tell, so the first of these count at once.
+        Most clocks may have been wrong at the takeover, for example if all followers share a machine that had just
+        booted. The offset from the promises is less exact than one from append replies, so the first of those is always
+        adopted.
         """
         middle = self.voters.clock_us(now)
         if middle is None or self.clock_us is None:
@@ -319,10 +333,10 @@ class Leader:
         if not self._clock_is_exact or abs(middle - self.clock_us) > CLOCK_SECONDS * 1e6:
             self.clock_us, self._clock_is_exact = middle, True
 
-    # Answers
+    # Replies
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> Sequence[Effect]:
-        """The effects of a peer's answer to an append."""
+        """Handle a peer's reply to an append or a rebase, and return the effects."""
         peer = self.peers.get(peer_id)
         if peer is None or self.fenced:
             return []
@@ -347,7 +361,7 @@ class Leader:
     def fetched(
         self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
     ) -> Sequence[Effect]:
-        """What a follower answered to a `Fetch`; `chunks` describes `reply.chunks`, chained from `reply.after`."""
+        """Handle a follower's reply to `FetchChunks`. `chunks` is the metadata of `reply.chunks`."""
         peer = self.peers.get(peer_id)
         if peer is None or peer.state is not State.CATCHING_UP or peer.position is None:
             return []
@@ -356,16 +370,17 @@ class Leader:
                 return self._catching_up.forward(peer, reply, chunks, now)
             case m.Missing() if reply.after == peer.position:
                 return self._not_held(peer, reply, now)
-            case m.Chunks() | m.Missing():  # to an earlier one
+            case m.Chunks() | m.Missing():  # the reply to an earlier fetch
                 return []
             case _:
                 peer.stall()
                 return []
 
     def _not_held(self, peer: Peer, reply: m.Missing, now: float) -> Sequence[Effect]:
-        """A follower that lags behind where others' logs begin begins there, too; a replica makes its copy anew.
+        """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
 
-        It may be inside the very entry behind which they begin.
+        A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's
+        log may end in the middle of the base entry itself.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
         trimmed = lags and self._catching_up.is_own(reply.base, peer.agreed)
@@ -397,7 +412,7 @@ class Leader:
         return effects
 
     def _confirm(self, now: float) -> Sequence[Effect]:
-        """Replicas hear of it at once."""
+        """Advance the commit index if a quorum allows it, and tell the replicas immediately."""
         if not self.commit_index.advance(now):
             return []
         effects: list[Effect] = [Committed(self.commit_index.position)]
@@ -419,13 +434,13 @@ class Leader:
             if ordinal is not None:
                 peer.stream_from(ordinal, position)
                 return self._shipping.pump(peer, now)
-        # What was on its way for longer than one waits has come all the same: else a large entry would never be whole.
+        # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
         reached, peer.reached = peer.reached or reply.committed, None
         after = max(reply.committed, reached, key=lambda position: position.sequence)
         return self._catching_up.begin(peer, after, now)
 
     def _filled(self, peer: Peer, reply: m.DiskFull, now: float) -> Sequence[Effect]:
-        """Its disk is full: find out once what it holds, then only heartbeats, until it says that there is room."""
+        """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
         peer.fill(now)
         self.lacks_room = True
         if peer.state is State.CATCHING_UP and peer.position is not None and peer.expects(reply.number):

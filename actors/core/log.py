@@ -26,7 +26,7 @@ from raylite.policies.quorum import Members
 class Part(msgspec.Struct, frozen=True):
     """A committed range of the log that is no longer indexed in memory.
 
-    Its pieces follow `start`, end at `end`, and are stored in the journal segments `first` to `last`.
+    Its chunks follow `start`, end at `end`, and are stored in the journal segments `first` to `last`.
     """
 
     start: Base
@@ -39,8 +39,8 @@ class HeldLog:
     """A follower's log of one database, and its commit position.
 
     Attributes:
-        index: The newest part of the log.
-        older: The parts before the index.
+        index: The in-memory index of the newest part of the log.
+        older: The committed ranges before the index.
         committed: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
         joined_in: The journal segment that records the follower's join.
@@ -54,7 +54,7 @@ class HeldLog:
 
     @property
     def base(self) -> Bookmark:
-        """The place that the whole log follows."""
+        """The position after which the log starts."""
         return self.older[0].start.position if self.older else self.index.base
 
     @property
@@ -64,13 +64,13 @@ class HeldLog:
 
     @property
     def oldest(self) -> int | None:
-        """The journal's segment of the first piece, None if there is none."""
+        """The number of the journal segment with the log's first chunk, or None if the log has no chunks."""
         if self.older:
             return self.older[0].first
         return self.index.locations[0].segment if self.index.locations else None
 
     def forget(self, segment: int) -> None:
-        """Drop the committed pieces before this segment from the index. They stay on disk."""
+        """Drop the committed chunks before this segment from the index. They stay on disk."""
         index = self.index
         if not index.locations or index.locations[0].segment >= segment:
             return
@@ -85,21 +85,21 @@ class HeldLog:
             index.trim(count, end)
 
     def part_behind(self, position: Bookmark) -> Part | None:
-        """Return the unindexed part that holds the pieces after `position`, or None."""
+        """Return the unindexed range that holds the chunks after `position`, or None."""
         if position == self.index.base or position.sequence > self.index.base.sequence:
             return None
         starts = ((part, part.start.position) for part in reversed(self.older))
         return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
     def found(self, members: Members, base: Base | None) -> list[Store]:
-        """Make `members` those that the log begins with, unless it has some; begin behind `base` if there is one.
+        """Set the log's initial membership unless it already has one. With `base`, start the log after that entry.
 
-        The follower may have missed this when the database was made, and hold entries by now: these stay.
+        A follower that missed the bootstrap when the database was created may already have entries, which are kept.
         """
         if self.index.members is not None:
             return []
         if base is not None:
-            return self.rebase(base)  # one record says both: half of them would be another log
+            return self.rebase(base)  # one record stores both the base and the members, atomically
         self.index.found(members)
         return [StoreBootstrap(members)]
 
@@ -111,9 +111,9 @@ class HeldLog:
         return [StoreBase(base)]
 
     def trim(self, held: Bookmark) -> list[Store]:
-        """Drop the entries up to `held`, which cold storage has, but not beyond the local commit position.
+        """Drop the entries up to `archived`, which cold storage has, but not beyond the local commit position.
 
-        An unindexed part is dropped only as a whole, because the metadata of its entries is not in memory.
+        An unindexed range is dropped only as a whole, because the metadata of its entries is not in memory.
         """
         end = min(held, self.committed, key=lambda position: position.sequence)
         base: Base | None = None
@@ -145,7 +145,7 @@ class HeldLog:
         self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 
     def clear(self) -> None:
-        """Hold nothing of the database any more."""
+        """Drop all entries and the membership of this log."""
         self.index, self.older = LogIndex(self.index.base, None), []
         self.committed = self.index.base
 
@@ -169,12 +169,12 @@ class HeldLog:
         return effects
 
     def would_truncate_committed(self, start: int, chunks: Sequence[Chunk]) -> bool:
-        """Return whether `extend` would have to replace a confirmed piece."""
+        """Return whether `extend` would have to replace a committed chunk."""
         committed = self.index.chunks[start : self.index.find(self.committed) or 0]
         return any(old.position != new.position for old, new in zip(committed, chunks, strict=False))
 
     def _kept(self, start: int, chunks: Sequence[Chunk]) -> int:
-        """How many pieces of the log stay: all, unless one of `chunks` differs from the one in its place."""
+        """Return how many chunks of the log to keep: all, or those before the first that differs from `chunks`."""
         for count, chunk in enumerate(self.index.chunks[start : start + len(chunks)], start):
             if chunk.position.digest != chunks[count - start].position.digest:
                 return count
@@ -185,7 +185,7 @@ class HeldLog:
         committed = message.committed
         if committed.sequence <= self.committed.sequence:
             return []
-        if committed.sequence >= message.position.sequence:  # else this append holds all of that entry
+        if committed.sequence >= message.position.sequence:  # otherwise this append covers that whole entry
             committed = self._committed_after(message)
             if committed.sequence <= self.committed.sequence:
                 return []
@@ -193,14 +193,15 @@ class HeldLog:
         return [StoreCommitted(committed)]
 
     def _committed_after(self, message: m.Append) -> Bookmark:
-        """The leader's mark, no further than the last whole entry that this append shows to be shared."""
+        """Return the leader's commit position, capped at the last complete entry that this append proves to match."""
         shared = self.index.position(self.index.whole(self.index.find(message.position) or 0))
         return shared if shared.sequence < message.committed.sequence else message.committed
 
     def read(self, after: Bookmark, limit: int) -> slice | None:
-        """Which pieces to read: whole entries' behind `after`, up to about `limit` bytes, at least one if there is one.
+        """Return the slice of the index to read after `after`, or None if that position is not in the index.
 
-        None if `after` is not held.
+        The slice has up to about `limit` bytes, but at least one chunk if there is one. It never includes chunks of an
+        incomplete last entry.
         """
         start = self.index.find(after)
         if start is None:

@@ -14,7 +14,7 @@ from raylite.policies.quorum import Members
 
 
 class StoreChunk(msgspec.Struct, frozen=True):
-    """Append a piece to the log."""
+    """Append a chunk to the log."""
 
     chunk: Chunk
     encoded: bytes
@@ -33,7 +33,7 @@ class StoreTruncate(msgspec.Struct, frozen=True):
 
 
 class StoreCommitted(msgspec.Struct, frozen=True):
-    """Record the commit position. This needs no sync, because an older position is still correct."""
+    """Record the commit position. This needs no fsync, because an older position is still correct."""
 
     committed: Bookmark
 

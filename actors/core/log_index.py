@@ -20,7 +20,7 @@ def note_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
 
 
 class Location(msgspec.Struct, frozen=True, gc=False):
-    """The position of a record in the journal: segment number, and offset and size in bytes."""
+    """The location of a record in the journal: its segment number, and its offset and size in bytes."""
 
     segment: int
     offset: int
@@ -28,10 +28,10 @@ class Location(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogIndex:
-    """The consecutive pieces that follow `base`.
+    """The consecutive chunks that follow `base`.
 
     Only the last entry can be incomplete, and `tail` excludes it. The arguments `members`, `epochs` and `base_us`
-    describe the log up to the base (see `Base`). The caller that stores the pieces fills in `locations`.
+    describe the log up to the base (see `Base`). The caller that stores the chunks fills in `locations`.
     """
 
     def __init__(
@@ -55,45 +55,45 @@ class LogIndex:
 
     @classmethod
     def behind(cls, base: Base, chunks: Iterable[Chunk] = ()) -> LogIndex:
-        """The log that follows `base`."""
+        """Return the index of a log that starts after `base`."""
         return cls(base.position, base.members, chunks, epochs=base.epochs, base_us=base.time_us)
 
     @property
     def tail(self) -> Bookmark:
-        """The place of the last whole entry, `base` if there is none."""
+        """The position of the last complete entry, or `base` if there is none."""
         return self.position(self._whole)
 
     @property
     def tail_us(self) -> int:
-        """The time in the last whole entry, 0 if there is none."""
+        """The timestamp of the entry at `tail`, or 0 if the log has never had an entry."""
         return self._time_us(self._whole)
 
     @property
     def members(self) -> Members | None:
-        """The newest members in the log, confirmed or not; those of the base if it has none."""
+        """The newest membership in the log, whether or not it is committed. Defaults to that of the base."""
         return self._members[-1][1] if self._members else None
 
     def found(self, members: Members) -> None:
-        """Set the initial membership. Pieces that arrived earlier are kept."""
+        """Set the initial membership. Chunks that arrived earlier are kept."""
         self._members.insert(0, (-1, members))
 
     def position(self, count: int) -> Bookmark:
-        """The place where the first `count` pieces end."""
+        """Return the position after the first `count` chunks."""
         return self.chunks[count - 1].position if count else self.base
 
     def find(self, position: Bookmark) -> int | None:
-        """How many pieces lead up to `position`, None if it is not in this log."""
+        """Return the number of chunks up to and including `position`, or None if it is not in this index."""
         end = self._next.get(position.digest)
         return None if end is None else end - self._trimmed
 
     def whole(self, count: int) -> int:
-        """The count of pieces up to the last whole entry within the first `count`."""
+        """Round a number of chunks down to the end of a complete entry."""
         while count and not self.chunks[count - 1].last:
             count -= 1
         return count
 
     def base_at(self, count: int) -> Base | None:
-        """Return the base after `count` pieces, which must end an entry. Return None if there are no members."""
+        """Return the base after `count` chunks, which must end an entry. Return None if there are no members."""
         position = self.position(count)
         members = next((one for end, one in reversed(self._members) if end < count), None)
         if members is None:
@@ -110,12 +110,12 @@ class LogIndex:
         return self.chunks[count - 1].time_us if count else self._base_us
 
     def append(self, chunk: Chunk) -> None:
-        """Put `chunk` at the end; raises `Corrupt` if it cannot stand there."""
+        """Append a chunk to the index. Raise `Corrupt` if it cannot follow the last chunk."""
         position, last = chunk.position, self.chunks[-1] if self.chunks else None
         end = last.position if last else self.base
-        if last is None or last.last:  # it is the first of the next entry
+        if last is None or last.last:  # the chunk must start the next entry
             fits = chunk.number == 0 and position.sequence == end.sequence + 1 and position.epoch >= end.epoch
-        else:  # it is the next of an entry that is not complete
+        else:  # the chunk must continue the incomplete entry
             same_entry = position.sequence == end.sequence and position.epoch == end.epoch
             fits = same_entry and chunk.number == last.number + 1
         if not fits or (chunk.kind is Kind.MEMBERS) != (chunk.members is not None):
@@ -135,7 +135,7 @@ class LogIndex:
             note_epoch(self.epochs, position)
 
     def trim(self, count: int, base: Base) -> None:
-        """Drop the first `count` pieces, which end at `base`."""
+        """Drop the first `count` chunks, which end at `base`."""
         for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
             del self._next[position.digest]
         del self.chunks[:count], self.locations[:count]
@@ -146,7 +146,7 @@ class LogIndex:
         self._members = [(-1, base.members), *later]
 
     def cut(self, count: int) -> None:
-        """Keep the first `count` pieces only."""
+        """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
             del self._next[chunk.position.digest]
         del self.chunks[count:], self.locations[count:]
@@ -173,7 +173,7 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     time_us: int = 0
 
     def after(self, chunks: Sequence[Chunk]) -> Base:
-        """Return the base after these pieces. They must follow this base and end with a complete entry."""
+        """Return the base after these chunks. They must follow this base and end with a complete entry."""
         members = next((chunk.members for chunk in reversed(chunks) if chunk.members), self.members)
         epochs = list(self.epochs)
         for chunk in chunks:

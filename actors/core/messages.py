@@ -1,7 +1,7 @@
-"""What leaders, followers and replicas say to each other.
+"""The replication messages that leaders, followers and replicas exchange.
 
-Every message is a frozen, tagged struct; the stream encodes it as MessagePack and decodes by these types, so a
-peer can send nothing else. `number` is echoed in the answer: by it a leader knows when it sent what was answered.
+Every message is a frozen, tagged struct. The stream encodes it as MessagePack and decodes only these types, so a peer
+can send nothing else. A reply echoes the `number` of its request, which tells the leader when that request was sent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ when a follower restarts with a lower value. Changing it requires a new protocol
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Base of all relay messages. database: its id."""
+    """The base class of all replication messages. `database` is the database's id."""
 
     database: str
 
@@ -30,18 +30,19 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Join(Message, frozen=True):
-    """Make an incarnation and an empty log for this database; the same id gives the same again.
+    """Ask a follower to create an incarnation with an empty log. A repeated request returns the same incarnation.
 
-    former: an incarnation whose log counts no more, for the database was rebuilt without it: it makes way.
+    Attributes:
+        former: An incarnation to replace. Its log is obsolete, because the database was rebuilt without it.
     """
 
     former: str = ""
 
 
 class Bootstrap(Message, frozen=True):
-    """Make `members` the base of this incarnation's empty log, once.
+    """Set the initial membership of this incarnation's log, unless it already has one.
 
-    The log of a fork, or of a database that was rebuilt, begins behind `base`, whose epoch is thereby promised.
+    The log of a fork or of a rebuilt database starts after `base`. The follower then also promises the base's epoch.
     """
 
     incarnation: str
@@ -50,7 +51,11 @@ class Bootstrap(Message, frozen=True):
 
 
 class Promise(Message, frozen=True):
-    """Promise `epoch`: accept no lower one any more. directory: id of the directory whose lock the asker holds."""
+    """Ask a follower to promise that it will reject all epochs below `epoch`.
+
+    Attributes:
+        directory: The id of the directory whose lock the sender holds.
+    """
 
     incarnation: str
     number: int
@@ -59,14 +64,16 @@ class Promise(Message, frozen=True):
 
 
 class Append(Message, frozen=True):
-    """Put `chunks` behind `previous`; with no pieces a heartbeat.
+    """Ask a follower or replica to append `chunks` after `previous`. Without chunks, this is a heartbeat.
 
-    position: where the last of them ends (`previous` if there are none); the receiver computes it too and compares.
-    committed: the leader's newest confirmed entry; committed_us: the leader's wall clock at that confirmation.
-    To a replica, `incarnation` is empty, and `committed` is never behind `position`.
-    The first message of a connection has
-    `epochs` too (see `Promised`), and `newest`: what `committed` would be without that.
-    on_demand: the leader sends no periodic heartbeats, so its silence must not be reported.
+    Attributes:
+        incarnation: The follower's incarnation, or empty for a replica.
+        position: The position after the last chunk, or `previous` if there is none. The receiver verifies it.
+        committed: The leader's commit position. For a replica it is capped at `position`.
+        committed_us: The leader's wall clock at that commit.
+        epochs: The epoch table (see `Promised`). Only the first message of a connection has it.
+        newest: The leader's commit position without the cap. Only the first message of a connection has it.
+        on_demand: The leader sends no periodic heartbeats, so its silence must not be reported.
     """
 
     incarnation: str
@@ -84,7 +91,7 @@ class Append(Message, frozen=True):
 
 
 class Read(Message, frozen=True):
-    """Ask for pieces that follow `after`, up to about `limit` bytes (at least one piece if there is one)."""
+    """Ask a follower for up to about `limit` bytes of chunks after `after`, and at least one if there is one."""
 
     incarnation: str
     after: Bookmark
@@ -92,9 +99,10 @@ class Read(Message, frozen=True):
 
 
 class Rebase(Message, frozen=True):
-    """Let the log begin behind `base`, which is confirmed and which cold storage holds; epoch: as in `Append`.
+    """Ask a follower to restart its log after `base`, a committed entry that cold storage has.
 
-    A follower that holds that entry, or knows one at or above it to be confirmed, changes nothing.
+    `epoch` is checked as for `Append`. A follower changes nothing if it has that entry, or if its commit position is
+    already at or beyond it.
     """
 
     incarnation: str
@@ -104,9 +112,11 @@ class Rebase(Message, frozen=True):
 
 
 class Compact(Message, frozen=True):
-    """Cold storage holds everything up to `held`, a confirmed entry: the log need not, as far as it is confirmed.
+    """Ask a follower to drop the entries that it knows to be committed, up to `archived`.
 
-    epochs: the leader's table of epochs. A follower whose confirmed mark contradicts it trims nothing.
+    Attributes:
+        archived: A committed entry up to which cold storage has the whole log.
+        epochs: The leader's epoch table. A follower whose commit position contradicts it drops nothing.
     """
 
     incarnation: str
@@ -115,24 +125,26 @@ class Compact(Message, frozen=True):
 
 
 class Release(Message, frozen=True):
-    """The leader of `epoch` gives its lease up and will answer nothing any more."""
+    """Tell a follower that the leader of `epoch` releases its lease and will answer no more queries."""
 
     incarnation: str
     epoch: int
 
 
 class Inspect(Message, frozen=True):
-    """Ask what a follower holds of this database."""
+    """Ask a follower for the status of its log of this database."""
 
 
 class Drop(Message, frozen=True):
-    """The catalogue says, for good, that this database is deleted: hold nothing of it any more, and never again."""
+    """Ask a follower to delete this database and never join it again. The catalogue has recorded the deletion."""
 
 
 class Check(Message, frozen=True):
-    """Ask which of these databases, each with this follower's incarnation in it, it does not hold. database: "".
+    """Ask a follower which of these logs it does not have. `database` is empty.
 
-    committed: if not empty, a commit position for each holding. A log with another one also counts as not held.
+    Attributes:
+        holdings: Pairs of a database id and the follower's expected incarnation in that database.
+        committed: Empty, or a commit position for each pair. A log with another position also counts as missing.
     """
 
     holdings: tuple[tuple[str, str], ...]
@@ -143,7 +155,12 @@ class Check(Message, frozen=True):
 
 
 class Follow(Message, frozen=True):
-    """A replica asks for the stream. confirmed: its newest confirmed entry; epoch: the highest it has seen."""
+    """A replica's request to receive the log from the primary.
+
+    Attributes:
+        committed: The newest committed entry that the replica has.
+        epoch: The highest epoch that the replica has seen.
+    """
 
     replica: str
     region: str
@@ -151,26 +168,29 @@ class Follow(Message, frozen=True):
     epoch: int
 
 
-# Answers
+# Replies
 
 
 class Joined(Message, frozen=True):
-    """`incarnation` is this follower's in that database."""
+    """The reply to `Join`, with the follower's incarnation in that database."""
 
     incarnation: str
 
 
 class Bootstrapped(Message, frozen=True):
-    """The log's base is written and synced."""
+    """The reply to `Bootstrap`: the log's initial membership and base are fsynced."""
 
 
 class Promised(Message, frozen=True):
-    """The epoch is promised, durably. tail: the last whole entry, with that entry's own epoch.
+    """The reply to `Promise`: the follower has durably promised `epoch`.
 
-    epochs: (epoch, sequence of its first entry), ascending, for all of the log; tail_us: the time in that entry;
-    wall_us: what the follower's wall clock shows, 0 if it does not say.
-    unverified_seconds: the time since the follower read this log from disk, None once a leader has brought the log up
-    to date. Until then the log may come from an older disk snapshot.
+    Attributes:
+        tail: The position of the last complete entry, with that entry's own epoch.
+        epochs: The epoch table of the whole log: ascending pairs of an epoch and its first sequence number.
+        tail_us: The timestamp of the entry at `tail`.
+        wall_us: The follower's wall clock, or 0 if it is not reported.
+        unverified_seconds: The time since the follower read this log from disk, or None once a leader has brought the
+            log up to date. Until then the log may come from an older disk snapshot.
     """
 
     number: int
@@ -186,13 +206,14 @@ class Promised(Message, frozen=True):
 
 
 class Appended(Message, frozen=True):
-    """The log agrees with that append up to `position`, and (a follower) all of that is synced.
+    """The reply to `Append`: the log matches the leader's up to `position`. A follower has also fsynced it.
 
-    leased: the append renewed the lease; it does not while a higher promise waits for the lease to end.
-    room: the disk has room for a good while; without it new writes should not be begun, but what is on its way
-    may still be stored.
-    founded: the log names its members; without them this follower can promise nothing.
-    wall_us: what the follower's wall clock showed when the append came, 0 if it does not say.
+    Attributes:
+        leased: The append renewed the lease. It does not while a request for a higher epoch waits for the lease to end.
+        room: The disk has ample free space. If not, the leader should start no new writes, but appends in flight may
+            still be stored.
+        founded: The log has a membership. Without one, this follower cannot promise an epoch.
+        wall_us: The follower's wall clock when the append arrived, or 0 if it is not reported.
     """
 
     number: int
@@ -205,16 +226,18 @@ class Appended(Message, frozen=True):
 
 
 class DiskFull(Message, frozen=True):
-    """The disk is full: nothing of that append or promise was stored, and none counts. Both numbers are echoed."""
+    """The reply to a request that had no effect because the disk is full. It echoes `number` and `epoch`."""
 
     number: int
     epoch: int
 
 
 class Mismatch(Message, frozen=True):
-    """`previous` is not held, or the append would replace confirmed entries. Nothing was changed.
+    """The reply to an append that was not stored: the log lacks `previous`, or committed entries would be replaced.
 
-    tail: the last whole entry; confirmed: its confirmed mark.
+    Attributes:
+        tail: The position of the receiver's last complete entry.
+        committed: The receiver's commit position.
     """
 
     number: int
@@ -224,7 +247,12 @@ class Mismatch(Message, frozen=True):
 
 
 class Refused(Message, frozen=True):
-    """The epoch is too low. epoch: the one that was promised; confirmed: a follower's mark, in reply to an append."""
+    """The reply to a request whose epoch is too low.
+
+    Attributes:
+        epoch: The highest epoch that the receiver has accepted.
+        committed: The follower's commit position, if the request was an append.
+    """
 
     number: int
     epoch: int
@@ -232,9 +260,11 @@ class Refused(Message, frozen=True):
 
 
 class Unknown(Message, frozen=True):
-    """This follower does not know that database and incarnation.
+    """The reply of a follower that has no log for the requested database and incarnation.
 
-    gave_up: it did, and found damage; dropped: it did, and the database is deleted.
+    Attributes:
+        gave_up: The follower had the log, but discarded it as corrupt.
+        dropped: The follower had the log, but the database has been deleted.
     """
 
     number: int
@@ -243,7 +273,7 @@ class Unknown(Message, frozen=True):
 
 
 class Chunks(Message, frozen=True):
-    """Pieces that follow `after`; what lies above `committed` is unconfirmed until the leader says so."""
+    """The chunks that follow `after` in a follower's log. Those beyond `committed` may be uncommitted."""
 
     after: Bookmark
     chunks: list[bytes]
@@ -252,9 +282,12 @@ class Chunks(Message, frozen=True):
 
 
 class Missing(Message, frozen=True):
-    """`after` is not in this log: it was cut away, trimmed, or is of another history. base, tail: what the log spans.
+    """The reply to a read whose position `after` was truncated or compacted, or belongs to another history.
 
-    start: what the log up to `base` says, if that is not the database's beginning.
+    Attributes:
+        base: The position after which the follower's log starts.
+        tail: The position of its last complete entry.
+        start: The base with its metadata, unless the log starts at the database's origin.
     """
 
     after: Bookmark
@@ -264,7 +297,7 @@ class Missing(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The log has `position` in it, or begins with it, durably. Epoch and number are those of the request."""
+    """The reply to `Rebase`: the log durably contains `position` or starts after it. The numbers are echoed."""
 
     number: int
     epoch: int
@@ -272,13 +305,13 @@ class Rebased(Message, frozen=True):
 
 
 class Compacted(Message, frozen=True):
-    """The log begins behind `base` now."""
+    """The reply to `Compact`: the log now starts after `base`."""
 
     base: Bookmark
 
 
 class Holding(Message, frozen=True):
-    """What a follower holds of a database, and whether a lease that it gave runs."""
+    """The state of a follower's log of one database, and the seconds left on the lease that it has granted."""
 
     incarnation: str
     promised: int
@@ -289,23 +322,23 @@ class Holding(Message, frozen=True):
 
 
 class Lacking(Message, frozen=True):
-    """These databases, by id, are not held, of those that were asked for."""
+    """The ids of the databases in a `CheckLogs` request whose logs the follower does not have."""
 
     databases: tuple[str, ...]
 
 
 class Diverged(Message, frozen=True):
-    """To a replica: what it holds is not in the log. It rebuilds."""
+    """Tell a replica that its last entry is not in the leader's log, so that it rebuilds its database file."""
 
     epoch: int
 
 
 class Released(Message, frozen=True):
-    """The lease is given up."""
+    """The reply to `ReleaseLease`: the leader no longer holds a lease from this follower."""
 
 
 class Dropped(Message, frozen=True):
-    """Nothing of that database is held here, durably, nor are there copies of it on this node."""
+    """The reply to `Drop`: the log is durably deleted, and the node has no files of the database left."""
 
 
 ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | Release | Inspect | Drop

@@ -18,11 +18,11 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
 RENEW_SECONDS: Final = 1.2
-"""A read renews a lease that has less time left. A read every second then never waits, even across regions."""
+"""A read renews the lease if less than this is left. One read per second then never waits, even across regions."""
 IDLE_WINDOW_BYTES: Final = 16 << 10
-"""The window of an idle leader. Peers that are further behind catch up from a follower."""
+"""The size to which an idle leader shrinks its window. Peers that lag further catch up from a follower."""
 GUEST_BOUNDS: Final = Bounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
-"""A host has hundreds of windows, so each is smaller than a dedicated primary's."""
+"""The flow limits of a hosted primary. A host has hundreds of windows, so each is smaller than a dedicated one."""
 
 
 class OnDemandPeer(Peer):
@@ -38,7 +38,7 @@ class OnDemandPeer(Peer):
         return self._due_since < math.inf
 
     def silence(self, now: float) -> float:
-        """See `Peer.silence`."""
+        """Return for how many seconds a reply has been due, or 0 if none is."""
         return max(0.0, now - self._due_since)
 
     def expect(self, since: float) -> None:
@@ -52,19 +52,19 @@ class OnDemandPeer(Peer):
             self._due_since = math.inf
 
     def sends(self, number: int, size: int, now: float) -> None:
-        """See `Peer.sends`."""
+        """Record that a message was sent, which makes a reply due."""
         super().sends(number, size, now)
         self._due_since = min(self._due_since, now)
 
     def acknowledge(
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
     ) -> None:
-        """See `Peer.acknowledge`."""
+        """Record an acknowledgement. Another reply is due only if more messages are in flight."""
         super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
         self._due_since = now if self._inflight else math.inf
 
     def heard(self, now: float) -> None:
-        """See `Peer.heard`. Such a reply is no acknowledgement, so the exchange goes on."""
+        """Record a reply that is not an acknowledgement. Another reply is then due."""
         super().heard(now)
         self._due_since = now
 
@@ -134,7 +134,7 @@ class OnDemandLeader(Leader):
         ]
 
     def tick(self, now: float) -> list[Effect]:
-        """See `Leader.tick`. The last tick before an idle period shrinks the window."""
+        """Run the timers as `Leader.tick` does. The last tick before an idle period also shrinks the window."""
         effects = super().tick(now)
         if self.window.size > IDLE_WINDOW_BYTES and not self.has_work(now):
             self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)

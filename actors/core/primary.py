@@ -1,7 +1,7 @@
 """The lifecycle of a primary, from takeover to fencing (docs/internals/protocol.md).
 
 1. TAKING_OVER: the primary collects promises from a quorum.
-2. CONFIRMING: it commits the first entry of its epoch, which also commits all earlier entries.
+2. COMMITTING: it commits the first entry of its epoch, which also commits all earlier entries.
 3. REPLAYING: it brings its database file up to that entry.
 4. OPEN: it serves queries.
 5. OVER: it has stopped or was fenced.
@@ -46,7 +46,7 @@ class Phase(enum.Enum):
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Create an EMPTY entry in the new epoch after the adopted tail, and pass it to `committed`."""
+    """Create the epoch's first entry, an EMPTY one after the adopted tail, and pass it to `PrimaryCore.replicate`."""
 
     adopted: take.Adopted
 
@@ -98,7 +98,7 @@ class PrimaryCore:
 
     @property
     def members(self) -> Members:
-        """The members that count now."""
+        """The membership that is currently in effect."""
         return self.leader.members if self.leader else self.takeover.members
 
     @property
@@ -134,7 +134,7 @@ class PrimaryCore:
         return [*leader.contact_followers(now)] if leader else []
 
     def spread_commit(self, now: float) -> list[Effect]:
-        """Send the commit position now, and expect absent followers to connect. Call this before a trim."""
+        """Send the commit position now, and expect absent followers to connect. Call this before compaction."""
         leader = self._on_demand_leader()
         if leader is None:
             return []
@@ -158,7 +158,7 @@ class PrimaryCore:
             self.leader if isinstance(self.leader, OnDemandLeader) and self.phase is not Phase.OVER else None
         )
 
-    # Events of the relay
+    # Replication events
 
     def begin(self, adopted: take.Adopted, now: float) -> list[Effect]:
         """Start to lead from the adopted log, and commit the first entry of the new epoch."""
@@ -187,7 +187,7 @@ class PrimaryCore:
         return [effect for one in found for effect in self.takeover.connected(one)]
 
     def lost(self, peer_id: str) -> None:
-        """A follower's or replica's connection is gone."""
+        """Handle the loss of a connection to a follower or replica."""
         self._connected.discard(peer_id)
         if self.leader:
             self.leader.lost(peer_id)
@@ -222,7 +222,7 @@ class PrimaryCore:
     def fetched(
         self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
     ) -> list[Effect]:
-        """The answer to a `Fetch`."""
+        """Handle a follower's reply to `FetchChunks`. See `Leader.fetched`."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
         return self._carry(self.leader.fetched(peer_id, reply, chunks, now), now)
@@ -234,7 +234,7 @@ class PrimaryCore:
         return self._carry(self.leader.missing(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
-        """Replicate new pieces from the database thread, in order."""
+        """Replicate new chunks from the database thread, in order."""
         if self.leader is None or self.history is None or self.phase is Phase.OVER:
             return []
         for chunk in chunks:
@@ -297,7 +297,7 @@ class PrimaryCore:
     def _lost_entry(
         self, leader: Leader, peer_id: str, reply: m.Mismatch | m.Refused, now: float
     ) -> Bookmark | None:
-        """Return the follower's confirmed mark if this log lacks it and no newer primary can have written it.
+        """Return the follower's commit position if this log lacks it and no newer primary can have written it.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """

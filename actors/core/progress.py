@@ -15,8 +15,8 @@ class State(enum.Enum):
 
     AWAY: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
-    STREAMING: The peer receives pieces from the window, starting at `Peer.next`.
-    CATCHING_UP: The peer receives pieces that are read from another follower.
+    STREAMING: The peer receives chunks from the window, starting at `Peer.next`.
+    CATCHING_UP: The peer receives chunks that are read from another follower.
     """
 
     AWAY = enum.auto()
@@ -37,13 +37,13 @@ class Peer:
 
     Attributes:
         member: The follower, or None for a replica.
-        next: The ordinal of the next piece to send.
-        next_position: The position before that piece.
-        acked: The peer holds all pieces below this ordinal. A follower has also synced them.
+        next: The ordinal of the next chunk to send.
+        next_position: The position before that chunk.
+        acked: The peer holds all chunks below this ordinal. A follower has also fsynced them.
         numbers_from: The message number of the latest probe.
         refuses: The peer does not know the database, or has discarded its log.
         low: The peer reports low disk space.
-        full: The peer rejected a message for lack of space. It gets no pieces until it reports free space.
+        full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
         clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
         reached: A position before the window that the peer acknowledged on this connection.
         agreed: The start of the window when the latest catch-up read was requested. The source's log matches the
@@ -77,11 +77,11 @@ class Peer:
 
     @property
     def connected(self) -> bool:
-        """Whether messages can reach it."""
+        """Whether the leader has a connection to this peer."""
         return self.state is not State.AWAY
 
     def has_room(self, inflight_bytes: int) -> bool:
-        """Return whether flow control allows another append. One piece is allowed whatever its size."""
+        """Return whether flow control allows another append. One chunk is allowed whatever its size."""
         return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.full
 
     def expects(self, number: int) -> bool:
@@ -134,7 +134,7 @@ class Peer:
         self.position, self._sent_at = after, now
 
     def isolate(self, committed: Bookmark) -> None:
-        """Stop sending entries to a follower that has confirmed another history, and stop reading from it."""
+        """Stop sending entries to a follower that has committed another history, and stop reading from it."""
         self._reset(State.PROBING if self.connected else State.AWAY)
         self.conflict, self.acked = committed, -1
 
@@ -143,13 +143,13 @@ class Peer:
         self._stalled = True
 
     def sends(self, number: int, size: int, now: float) -> None:
-        """Record that a message with `size` bytes of pieces was sent."""
+        """Record that a message with `size` bytes of chunks was sent."""
         self._inflight.append((number, size, now))
         self._inflight_bytes += size
         self._sent_at = now
 
     def sends_fetched(self, number: int, position: Bookmark, now: float) -> None:
-        """Record that fetched pieces up to `position` were sent."""
+        """Record that fetched chunks up to `position` were sent."""
         self.sent, self.numbers_from, self._sent_at = position, number, now
 
     def acknowledge(

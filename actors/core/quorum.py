@@ -46,10 +46,10 @@ class Voters:
         for member in [one for one in self._followers if one not in known]:
             del self._peers[self._followers.pop(member).id]
 
-    # What they have acknowledged
+    # Acknowledgements
 
     def acked(self, member: Member) -> int:
-        """The ordinal below which this follower has acknowledged everything."""
+        """Return the ordinal below which this follower has acknowledged every chunk."""
         return self._followers[member].acked
 
     def leased_until(self) -> float:
@@ -57,13 +57,13 @@ class Voters:
         return agreed(self._deciding(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
 
     def holding(self, ordinal: int) -> list[Member]:
-        """The followers that have acknowledged everything below `ordinal`."""
+        """Return the followers that have acknowledged every chunk below `ordinal`."""
         return [member for member, peer in self._followers.items() if peer.acked >= ordinal]
 
     def _lease_start(self, member: Member) -> float:
         return self._followers[member].acknowledged_send
 
-    # How they are
+    # Health
 
     def answering(self, now: float) -> int:
         """Return the number of members that have replied recently."""
@@ -110,10 +110,10 @@ class CommitIndex:
     counted, and the window starts with the first of them.
 
     Attributes:
-        ordinal: All pieces below this ordinal are committed.
+        ordinal: All chunks below this ordinal are committed.
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
-        agreed: A quorum has stored all pieces below this ordinal, which may be inside an entry.
+        agreed: A quorum has stored all chunks below this ordinal, which may be inside an entry.
         agreed_at: When `agreed` last advanced.
     """
 
@@ -131,7 +131,7 @@ class CommitIndex:
         self.agreed, self.agreed_at = ordinal, now
         while not (chunk := self._window.chunk(ordinal - 1)).last:
             ordinal -= 1
-            if ordinal == former:  # what ends there, or before, has had its turn
+            if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
         self.position, self.ordinal = chunk.position, ordinal
         return True
@@ -143,5 +143,5 @@ class CommitIndex:
 
     @property
     def uncommitted(self) -> int:
-        """How many pieces wait for confirmation."""
+        """The number of chunks that are not yet committed."""
         return self._window.end - self.ordinal

@@ -1,4 +1,4 @@
-"""A replica's part in one database: hold what arrives, show what is confirmed (docs/internals/protocol.md)."""
+"""A replica's state machine: it stores all chunks, and publishes the committed ones (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from raylite.policies.bookmark import Bookmark
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Put these pieces behind what is written; readers do not see them yet."""
+    """Append these chunks to the replica's WAL, without making them visible to readers."""
 
     chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
 
 
 class Truncate(msgspec.Struct, frozen=True):
-    """Take back everything behind `position`; readers have not seen it."""
+    """Remove the chunks after `position` from the replica's WAL. No reader has seen them."""
 
     position: Bookmark
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Show everything up to this entry. committed_us: the leader's clock when it was confirmed, 0 if unknown."""
+    """Make the entries up to `position` visible. `committed_us` is the leader's clock at the commit, or 0."""
 
     position: Bookmark
     committed_us: int
 
 
 class Rebuild(msgspec.Struct, frozen=True):
-    """What was shown is not in the leader's log: begin anew with an empty copy."""
+    """Rebuild the replica from an empty file, because a published entry is not in the leader's log."""
 
     reason: str
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """Answer the leader."""
+    """Send this reply to the leader."""
 
     message: m.FromFollower
 
@@ -48,10 +48,13 @@ Effect = Write | Truncate | Publish | Rebuild | Answer
 
 
 class ReplicaLog:
-    """One copy.
+    """A replica's view of one database's log.
 
-    Invariants: `published` never falls and is confirmed; `held` is what is written behind it, each piece following
-    the one before; only entries of which this very digest was confirmed are published.
+    An entry is published only when the leader has reported it, or a later entry of the same log, committed by digest.
+
+    Attributes:
+        published: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers it.
+        held: The consecutive chunks that are written after `published`.
     """
 
     describe = staticmethod(describe_all)
@@ -64,11 +67,11 @@ class ReplicaLog:
 
     @property
     def tail(self) -> Bookmark:
-        """Where what is written ends."""
+        """The position of the last chunk written."""
         return self.held[-1].position if self.held else self.published
 
     def receive(self, message: m.Append) -> list[Effect]:
-        """The effects of a leader's append; raises `Corrupt`, unchanged, if it is not what it says."""
+        """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         if message.epoch < self.epoch:
             return [Answer(m.Refused(self.database, message.number, self.epoch))]
         chunks = self.describe(message.previous, message.chunks)
@@ -85,7 +88,7 @@ class ReplicaLog:
         return [*effects, Answer(m.Appended(self.database, message.number, message.epoch, message.position))]
 
     def diverged(self, message: m.Diverged) -> list[Effect]:
-        """A leader says that its log lacks what this copy shows."""
+        """Handle a leader's report that its log lacks this replica's published entry."""
         if message.epoch < self.epoch:
             return []
         self.epoch = message.epoch
@@ -96,7 +99,7 @@ class ReplicaLog:
         ]
 
     def step_back(self, published: Bookmark) -> None:
-        """Nothing behind `published` could be written, so nothing there counts as held or shown any more."""
+        """Return to the position `published` and forget all later chunks, because they could not be written."""
         self.held.clear()
         self.published = published
 
@@ -104,7 +107,11 @@ class ReplicaLog:
         return m.Mismatch(self.database, message.number, message.epoch, self.tail, self.published)
 
     def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
-        """(how many of `chunks` lie at or below `published`, how many of `held` precede the rest); None: unknown."""
+        """Locate an append in this log, or return None if it does not connect to it.
+
+        The result is the number of `chunks` that are already published, and the number of unpublished chunks that
+        precede the remaining ones.
+        """
         if previous.digest == self.published.digest:
             return 0, 0
         for count, chunk in enumerate(self.held, 1):
@@ -141,7 +148,7 @@ class ReplicaLog:
         return [Publish(self.published, message.committed_us)]
 
     def _committed_count(self, committed: Bookmark) -> int:
-        """How many held pieces the confirmation covers: none unless the very entry that it names is held."""
+        """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""
         for count, chunk in enumerate(self.held, 1):
             if chunk.last and chunk.position.digest == committed.digest:
                 return count

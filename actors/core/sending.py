@@ -12,7 +12,7 @@ from raylite.policies.bookmark import Bookmark
 
 
 class Ship(msgspec.Struct, frozen=True):
-    """Send an `Append` with the window's pieces `first` to `end - 1` (none: a heartbeat)."""
+    """Send an `Append` with the window's chunks `first` to `end - 1`. An empty range makes it a heartbeat."""
 
     peer: str
     number: int
@@ -30,7 +30,7 @@ class Bounds(msgspec.Struct, frozen=True):
         window_bytes: Size of the window.
         append_bytes: Size of one append.
         inflight_bytes: Unacknowledged data per peer.
-        ahead_chunks: If more pieces than this are uncommitted, replicas receive them before the commit.
+        ahead_chunks: If more chunks than this are uncommitted, replicas receive them before the commit.
     """
 
     window_bytes: int = limits.WINDOW_BYTES
@@ -79,7 +79,7 @@ class Shipping:
         return self.pump(peer, now) or [self.heartbeat(peer, now)]
 
     def heartbeat(self, peer: Peer, now: float) -> Ship:
-        """A message without pieces."""
+        """Return an append without chunks, which renews the lease and carries the commit position."""
         self.number += 1
         peer.sends(self.number, 0, now)
         position = peer.next_position if peer.position is None else peer.position

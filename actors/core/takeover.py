@@ -1,4 +1,4 @@
-"""Taking a database over: promises of a quorum for an epoch above all seen (docs/internals/protocol.md)."""
+"""The takeover, in which a new primary gets a quorum to promise a higher epoch (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -17,18 +17,22 @@ from raylite.policies.quorum import Member, Members, is_quorum, may_agree
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """Send this request to a follower."""
+    """Send this promise request to a follower."""
 
     member: Member
     message: m.Promise
 
 
 class Adopted(msgspec.Struct, frozen=True):
-    """A quorum promised: go on from `tail`, which `source` holds.
+    """The result of a takeover: a quorum has promised `epoch`, and the log continues after `tail`.
 
-    committed: the highest confirmed mark among the answers; epochs: of the adopted log; tail_us: its last time;
-    clock_us: what to add to this process's own seconds, in microseconds, to have the time that the middle one of those
-    who promised shows, so that no single wrong clock dates a reign's entries; None if none said.
+    Attributes:
+        committed: The highest commit position in the promises.
+        source: A follower that has the log up to `tail`.
+        epochs: The epoch table of the adopted log.
+        tail_us: The timestamp of the entry at `tail`.
+        clock_us: The offset in microseconds from this process's monotonic clock to the median of the followers' wall
+            clocks, or None if none was reported. The median keeps one wrong clock from dating the epoch's entries.
     """
 
     epoch: int
@@ -50,18 +54,20 @@ class _Wait(enum.Enum):
 
 
 class Takeover:
-    """One attempt after another until a quorum has promised the same epoch.
+    """Proposes ever higher epochs until a quorum has promised the same one, and then adopts the newest log.
 
-    Invariants: all of `promises` are for `epoch`; a log that ends before an entry that some follower knows to be
-    confirmed is not adopted: the next promise may bring a better one. A refusal tells a higher epoch, the next attempt
-    goes above it.
+    All of `promises` are for `epoch`. A log that ends before an entry that some follower knows to be committed is not
+    adopted, because the next promise may bring a better one. A rejection reports a higher epoch, and the next attempt
+    exceeds it.
 
     A restarted follower may have been restored from a disk snapshot, and then lacks entries that it acknowledged. If
     such followers and the absent members could have formed a quorum, the takeover waits for the absent members. When
     that wait ends, it adopts only a log that reaches the `required` entry, and in a much higher epoch.
 
-    awaited: the absent members, empty if the promises are enough; expects_evidence: set by a caller that will call
-    `require` once there are such members; conflicting: followers that confirmed another history than the best log.
+    Attributes:
+        awaited: The absent members that the takeover waits for. Empty if the promises suffice.
+        expects_evidence: Set by a caller that will call `require` once members are awaited.
+        conflicting: The followers that have committed a different history from the best log.
     """
 
     def __init__(
@@ -73,9 +79,9 @@ class Takeover:
         jitter: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        """`jitter`, 0 to 1, keeps two that take over at once from refusing each other for ever.
+        """Prepare a takeover. `jitter`, from 0 to 1, keeps two rivals from outbidding each other forever.
 
-        The first refusal only tells which epochs there were, so the next attempt follows at once.
+        The first rejection only reveals which epochs have been used, so the second attempt follows without a delay.
         """
         self.database, self.members, self.directory = database, members, directory
         self.epoch = 0
@@ -112,7 +118,7 @@ class Takeover:
         self._highest = max(self._highest, epoch)
 
     def require(self, committed: Bookmark | None) -> None:
-        """Do not go on without the absent members unless the log reaches this entry. None lifts the condition."""
+        """Do not proceed without the absent members unless the log reaches this entry. None lifts the condition."""
         self.required, self.expects_evidence = committed, False
 
     def decide(self, now: float) -> Adopted | None:
@@ -120,7 +126,7 @@ class Takeover:
         return self._adopt(now) if self.awaited and self.adopted is None else None
 
     def tick(self, now: float) -> list[Ask]:
-        """Asks again whoever has not answered; starts a new attempt after a refusal."""
+        """Repeat the requests that have no reply yet, or start a new attempt after a rejection."""
         if self.adopted is not None:
             return []
         if self.epoch <= self._highest and now >= self._next_attempt:
@@ -131,19 +137,19 @@ class Takeover:
         return [self._ask(member) for member in self.members.everyone if member not in self.promises]
 
     def learn(self, members: Members) -> None:
-        """Somebody says that these are the members: ask them, too. What counts is still what the newest log says."""
+        """Ask these reported members for promises too. The membership in the newest log still decides the quorum."""
         if self.adopted is None and members != self.members:
             self.members = members
             self._next_ask = 0.0
 
     def connected(self, member: Member) -> list[Ask]:
-        """A connection to `member` is there (again): what was asked before may have been lost with the old one."""
+        """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
         if self.adopted or self.epoch <= self._highest or member in self.promises:
             return []
         return [self._ask(member)]
 
     def received(self, member: Member, reply: m.FromFollower, now: float) -> Adopted | None:
-        """Takes a follower's answer; the one that makes a quorum returns what is adopted."""
+        """Handle a follower's reply. Return the adopted log if this reply completes the takeover."""
         if self.adopted is not None:
             return None
         if isinstance(reply, m.Promised):
@@ -208,9 +214,9 @@ class Takeover:
         return self.adopted
 
     def _supporters(self, candidate: m.Promised) -> list[Member]:
-        """Return the followers that could continue this log without dropping a confirmed entry that they hold.
+        """Return the followers that could continue this log without dropping a committed entry that they hold.
 
-        Normally that is all of them for the newest log. After data loss there are two confirmed histories, and epochs
+        Normally that is all of them for the newest log. After data loss there are two committed histories, and epochs
         do not say which one is in use. Only one can have a quorum of supporters.
         """
         history = History(candidate.tail, candidate.epochs)

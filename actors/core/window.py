@@ -1,6 +1,6 @@
-"""The recent log pieces that a leader keeps in memory.
+"""The recent log chunks that a leader keeps in memory.
 
-Pieces are numbered by ordinals, which are local to one leader and never sent.
+Chunks are numbered by ordinals, which are local to one leader and never sent.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from raylite.policies.bookmark import Bookmark
 
 
 class Window:
-    """The pieces with ordinals `first` to `end - 1`.
+    """The chunks with ordinals `first` to `end - 1`.
 
     Attributes:
-        start: The position before the first piece. It is always the end of an entry.
+        start: The position before the first chunk. It is always the end of an entry.
         size: Bytes currently in the window.
         added: Bytes ever added to the window.
     """
@@ -29,7 +29,7 @@ class Window:
         self._ordinals: dict[bytes, int] = {start.digest: 0}
 
     def add(self, chunk: Chunk) -> None:
-        """Put a piece at the end."""
+        """Append a chunk to the window."""
         self._chunks.append(chunk)
         self.end += 1
         self._ordinals[chunk.position.digest] = self.end
@@ -37,29 +37,29 @@ class Window:
         self.added += chunk.size
 
     def chunk(self, ordinal: int) -> Chunk:
-        """The piece of this ordinal."""
+        """Return the chunk with this ordinal."""
         return self._chunks[ordinal - self.first]
 
     def run(self, first: int, end: int) -> Sequence[Chunk]:
-        """The pieces from ordinal `first` to before `end`."""
+        """Return the chunks with ordinals `first` to `end - 1`."""
         return [self._chunks[ordinal - self.first] for ordinal in range(first, end)]
 
     def position(self, ordinal: int) -> Bookmark:
-        """The place where everything below `ordinal` ends."""
+        """Return the log position just before the chunk with this ordinal."""
         return self._chunks[ordinal - 1 - self.first].position if ordinal > self.first else self.start
 
     def find(self, position: Bookmark) -> int | None:
-        """The ordinal that follows `position`, None if it lies outside."""
+        """Return the ordinal of the chunk after `position`, or None if the position is outside the window."""
         return self._ordinals.get(position.digest)
 
     def whole(self, ordinal: int) -> int:
-        """The end of the last whole entry at or below `ordinal`."""
+        """Round an ordinal down to the end of a complete entry, or to the start of the window."""
         while ordinal > self.first and not self.chunk(ordinal - 1).last:
             ordinal -= 1
         return ordinal
 
     def shrink(self, limit: int, keep: int) -> None:
-        """Forget whole entries below ordinal `keep` until at most `limit` bytes are left."""
+        """Evict complete entries below ordinal `keep`, oldest first, until at most `limit` bytes are left."""
         while self.size > limit:
             count = next((i for i, chunk in enumerate(self._chunks, 1) if chunk.last), None)
             if count is None or self.first + count > keep:

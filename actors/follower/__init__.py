@@ -1,1 +1,1 @@
-"""The process that stores the logs of databases, and its journal."""
+"""The follower actor, and the journal in which it durably stores the logs of its databases."""

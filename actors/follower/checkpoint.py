@@ -1,8 +1,8 @@
-"""What a journal still knows of segments that are gone: for every database, the state before those that are left.
+"""The journal checkpoint, which preserves each database's state from segments that have been deleted.
 
-A segment goes when nothing in it is needed but such states: they are written here first, durably, in one step. What
-they say is that of the moment of writing; the segments that are left may begin earlier, so each says from which
-record on they go on from it.
+A segment can be deleted once it holds nothing that is needed except such state, which is first written to the
+checkpoint, durably and atomically. The checkpoint describes the moment when it is written, but the remaining segments
+may hold older records. Each entry therefore names the record at which the replay of its database resumes.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ _MAGIC = b"RLJC"
 _VERSION = 1
 _HEAD = struct.Struct(">4sB3xI")
 _ROOM_BYTES = 64 << 10
+"""The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
 
 
 class Awaited(enum.IntEnum):
-    """The record from which on a database's records count: any, its JOINED, or the one that ends at its base."""
+    """The record at which a database's replay resumes: its first, its JOINED, or the one that ends at its base."""
 
     NOTHING = 0
     JOINED = 1
@@ -42,7 +43,7 @@ class Awaited(enum.IntEnum):
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True):
-    """One database. members: None before it was founded, and then `position` is its origin."""
+    """One database's state in a checkpoint. Before the bootstrap, `members` is None and `position` is the origin."""
 
     database: str
     incarnation: str
@@ -57,12 +58,12 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def base(self) -> Base | None:
-        """Where its log begins, None if that is its origin and it was not founded yet."""
+        """The base of the log, or None if the log has not been bootstrapped and so starts at its origin."""
         return Base(self.position, self.members, self.epochs, self.time_us) if self.members else None
 
 
 class State(Protocol):
-    """One database, as its follower holds it; all of it is in the journal."""
+    """The part of a follower's state for one database that the journal stores."""
 
     database: str
     incarnation: str
@@ -72,17 +73,17 @@ class State(Protocol):
 
     @property
     def promised(self) -> int:
-        """The highest epoch that was promised."""
+        """The highest epoch that the follower has promised."""
         ...
 
 
 def first_needed(states: Iterable[State], newest: int) -> int:
-    """The oldest segment that has a piece of these states' logs; the newest one always counts."""
+    """Return the oldest segment with a chunk of one of these logs, or `newest` if there is none."""
     return min([newest, *(one for state in states if (one := state.held.oldest) is not None)])
 
 
 def keep(state: State, first: int) -> Kept:
-    """The state for a checkpoint whose oldest segment is `first`; none of the log's pieces lies before that."""
+    """Return a log's entry for a checkpoint whose oldest segment is `first`. No chunk of the log may be older."""
     held, awaited = state.held, Awaited.NOTHING
     if held.joined_in >= first:
         awaited = Awaited.JOINED
@@ -98,19 +99,19 @@ def keep(state: State, first: int) -> Kept:
 
 
 def keep_deleted(database: str) -> Kept:
-    """All that need be kept of a database that is deleted: that it stays so."""
+    """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
     return Kept(database, "", 0, origin(database), None, (), 0, Awaited.NOTHING, False, True)
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """first: the oldest segment that counts; those with lower numbers are gone, or about to be."""
+    """The contents of the checkpoint file. Segments numbered below `first` are deleted, or about to be."""
 
     first: int
     databases: tuple[Kept, ...]
 
     @classmethod
     def of(cls, states: Iterable[State], first: int, deleted: Iterable[Kept] = ()) -> Checkpoint:
-        """One with which the segments before `first` can go: no piece of these states' logs is in them."""
+        """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
         return cls(first, (*(keep(state, first) for state in states), *deleted))
 
 
@@ -129,7 +130,7 @@ class Entries:
         self._changed: dict[str, State] = {}
 
     def changed(self, state: State) -> None:
-        """Note that a record was written for this log."""
+        """Record that this log has changed, so that its entry is encoded again."""
         self._changed[state.database] = state
 
     def deleted(self, database: str) -> None:
@@ -152,12 +153,12 @@ class Entries:
 
 
 def write(files: Files, directory: Path, checkpoint: Checkpoint | Assembled) -> None:
-    """Replaces the checkpoint, durably, in one step; raises `StorageFull` with nothing changed."""
+    """Replace the checkpoint file durably and atomically. If `StorageFull` is raised, nothing has changed."""
     data = encoded(checkpoint)
     with full_as_error(directory):
         descriptor = files.open(directory / _NEW_NAME, create=True)
         try:
-            # Into the room that was kept: what is given back, others may take.
+            # Overwrite before truncating: another process could take the preallocated space once it is freed.
             files.pwrite(descriptor, data, 0)
             files.truncate(descriptor, len(data))
             files.fdatasync(descriptor)
@@ -168,7 +169,7 @@ def write(files: Files, directory: Path, checkpoint: Checkpoint | Assembled) -> 
 
 
 def keep_room(files: Files, directory: Path) -> None:
-    """Keeps room for the next checkpoint, if there is any: it is what gives room back once the disk is full."""
+    """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
     size = _ROOM_BYTES
     if NAME in files.names(directory):
         descriptor = files.open(directory / NAME)
@@ -183,7 +184,7 @@ def keep_room(files: Files, directory: Path) -> None:
 
 
 def read(files: Files, directory: Path) -> Checkpoint | None:
-    """The checkpoint, None if there is none or it is damaged: then what only it knew counts as never joined."""
+    """Return the checkpoint, or None if it is missing or corrupt. Logs known only to it then count as never joined."""
     if NAME not in files.names(directory):
         return None
     descriptor = files.open(directory / NAME)
@@ -196,13 +197,13 @@ def read(files: Files, directory: Path) -> Checkpoint | None:
 
 
 def encoded(checkpoint: Checkpoint | Assembled) -> bytes:
-    """The bytes of a checkpoint."""
+    """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
     return _HEAD.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
 
 
 def _checksum(version: int, payload: bytes) -> int:
-    """Cover the version too, so that a damaged version byte does not pass for a later release.
+    """Return a checksum that also covers the version, so that a corrupt version is not taken for a newer format.
 
     The initial value is 0 for version 1, whose files have the plain CRC-32 of the payload.
     """
@@ -210,7 +211,7 @@ def _checksum(version: int, payload: bytes) -> int:
 
 
 def decode(data: bytes) -> Checkpoint:
-    """The checkpoint in these bytes; raises `Corrupt` if there is none, or `UnsupportedVersion`."""
+    """Decode a checkpoint file. Raise `Corrupt` if it is invalid, or `UnsupportedVersion`."""
     if len(data) < _HEAD.size:
         raise Corrupt(
             "the checkpoint file of a follower's journal", "header", f"file is truncated ({len(data)} bytes)"
@@ -233,7 +234,7 @@ def decode(data: bytes) -> Checkpoint:
 
 
 def remove_before(files: Files, directory: Path, paths: Iterable[Path]) -> None:
-    """Removes the segments that a durable checkpoint has made superfluous."""
+    """Durably delete the segment files that a durable checkpoint has superseded."""
     gone = list(paths)
     for path in gone:
         files.unlink(path)

@@ -42,7 +42,7 @@ from raylite.policies.system import Settings, copy_directory
 
 _FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
 _FORMER_PAUSE_SECONDS = 0.25
-"""Pause between two requests about unled logs, so that many such logs do not load the registry."""
+"""The pause between two requests about leaderless logs, so that many such logs do not overload the registry."""
 TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -58,7 +58,10 @@ class Follower(Service):
         around: Surroundings,
         files: Files | None = None,
     ) -> None:
-        """directory: within its node's data directory; files: the disk of its journal, if not the system's."""
+        """Start opening the journal in `directory`, which is relative to the node's data directory.
+
+        `files` replaces the operating system's files as the journal's disk.
+        """
         super().__init__(name, region, settings, around)
         self._directory, self._files = self.path(directory), files
         self._logs: StoredLogs | None = None
@@ -68,7 +71,7 @@ class Follower(Service):
         self.hold(self._open())
 
     async def endpoint(self) -> Endpoint:
-        """Where this follower listens, once its journal is open, or it is known that a full disk prevents that."""
+        """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
         await self._tried.wait()
         return await super().endpoint()
 
@@ -85,7 +88,10 @@ class Follower(Service):
     def handle(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
-        """Relay messages, in order; raises `Unreachable` until its journal is open, `StorageFull` if that is why."""
+        """Handle a replication message. Messages are handled in order of arrival.
+
+        Until the journal is open, this raises `Unreachable` or the error that keeps it closed, such as `StorageFull`.
+        """
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         if self._logs is None:
@@ -104,7 +110,7 @@ class Follower(Service):
 
     async def _trim(self, logs: StoredLogs, payload: m.Compact) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
-        # One check at a time, because it may hang. The others wait: a hibernating primary sends its trim once.
+        # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
             async with asyncio.timeout(limits.LOG_READ_SECONDS):
                 await self._looking.acquire()
@@ -121,7 +127,7 @@ class Follower(Service):
         return await _answered(logs.receive(payload))
 
     async def _look(self, database: str) -> None:
-        """Raises if this node does not see the system's cold storage; `status` says so, too."""
+        """Raise if this node cannot read the system's cold storage, and record the problem for `status`."""
         settings = self.settings
         try:
             await asyncio.to_thread(open_archive, settings.cold, settings.system_id, database)
@@ -131,7 +137,7 @@ class Follower(Service):
         self._unseen, self._look_at = "", boottime() + limits.COLD_TRIM_SECONDS
 
     async def _without_copies(self, database: str, reply: Payload | Later[Payload]) -> Payload:
-        """Its answer once no copy is left on this node; `Unknown` while a process still uses one."""
+        """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
         answer = await _answered(reply)
         if isinstance(answer, m.Dropped):
             try:
@@ -144,10 +150,10 @@ class Follower(Service):
     # The journal
 
     async def _open(self) -> None:
-        """Reads the journal, again and again while the disk is full; whatever it recovered is durable.
+        """Open the journal, retrying while the disk is full, and then run the follower's periodic tasks.
 
-        It never opens in another follower's directory, in one without an owner, or in one of an unknown version. It
-        then answers nothing, and `status` says why.
+        Everything recovered from the journal is durable. The journal is never opened if its directory has another
+        owner, no owner or an unknown version. The follower then rejects all requests, and `status` says why.
         """
         owner = Owner(self.name, self.settings.system_id)
         while self._logs is None:
@@ -172,14 +178,16 @@ class Follower(Service):
         self._tried.set()
         self.hold(self._miss_primaries(self._logs))
         self.hold(self._remove_leftovers())
-        if self.settings.cold:  # without it nothing is ever trimmed
+        if self.settings.cold:  # without cold storage, no log is ever compacted
             self.hold(self._leave_others(self._logs))
         await self._tick(self._logs)
 
     async def _open_journal(self, owner: Owner) -> Journal:
         def work() -> Journal:
             journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
-            if kind := network_file_system(self._directory):  # the start checked only the nodes of that time
+            if kind := network_file_system(
+                self._directory
+            ):  # this node may have joined after the startup check
                 log.note(log.Event("problem", network_warning(str(self.path("")), kind)))
             return journal
 
@@ -227,7 +235,7 @@ class Follower(Service):
             await asyncio.sleep(seconds / 4)
             unled = logs.unled(boottime(), seconds)
             for start in range(0, len(unled), limits.FORMER_DATABASES):
-                if self._unseen:  # without cold storage members trim nothing either
+                if self._unseen:  # current members cannot compact without cold storage either
                     break
                 asked = unled[start : start + limits.FORMER_DATABASES]
                 with suppress(Error):  # the next round asks again
@@ -241,14 +249,14 @@ class Follower(Service):
         return history_of(open_archive(self.settings.cold, self.settings.system_id, database))
 
     async def _remove_leftovers(self) -> None:
-        """Delete unused database copies periodically, so that they do not fill the disk."""
+        """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
         leftovers = Leftovers(self.path("databases"))
         while True:
             await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
 
     async def stop(self) -> None:
-        """Ends service, then the journal once all that waits is synced."""
+        """Stop serving, fsync the pending writes and close the journal."""
         await super().stop()
         logs, self._logs = self._logs, None  # a second stop must not close the descriptors again
         if logs is not None:

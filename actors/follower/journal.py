@@ -1,9 +1,11 @@
-"""A follower's journal: what it promised and stored, of all its databases, in one sequence of segments.
+"""A follower's journal: the promises and log chunks of all its databases, in one sequence of segment files.
 
-One thread writes and syncs; any thread reads. What `sync` has covered is found again by every later `open`, or its
-loss is noticed: then the databases that it concerns are given up, and the others go on. After a write or a sync that
-failed the journal is broken for good, and its process ends: only the next start can tell what the disk holds. A full
-disk is no such failure: space is reserved before anything is written, so nothing is half done.
+One thread writes and fsyncs, and any thread may read. Every later `open` recovers what `sync` has covered, or detects
+its loss. In that case it discards the logs of the affected databases and keeps the others.
+
+After a failed write or fsync the journal is permanently broken and its process must exit, because only the next start
+can tell what the disk holds. A full disk is not such a failure: space is reserved before anything is written, so no
+change is left half done.
 """
 
 from __future__ import annotations
@@ -41,21 +43,26 @@ from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
 
 KEPT_SHARE = 64
+"""The last 1/64 of a segment is reserved for small batches and compaction, in case no next segment can be created."""
 SMALL_BYTES = 1024
-"""The last of a segment's 64 parts takes only batches of at most so many bytes, if there is no next segment."""
+"""The size of the largest batch of records that may use the reserved end of a segment."""
 
 
 def new_salt() -> bytes:
-    """Bytes that no other segment has."""
+    """Return a random salt for a new segment."""
     return machine.here.token(SALT_BYTES)
 
 
 class Journal:
-    """An open journal. recovered: what it held at the start, by database id; all of it is durable.
+    """An open journal.
 
-    oldest, newest: the first segment that there is, and the one that is written to. has_room: whether what comes next
-    has room, in this segment or in a next one, as far as that was tried. syncs, sync_seconds: so far, and how long all
-    took together.
+    Attributes:
+        recovered: The state of each database when the journal was opened, by id. All of it is durable.
+        oldest: The number of the oldest segment.
+        newest: The number of the segment that is being written.
+        has_room: False if the latest attempt to allocate the next segment failed for lack of space.
+        syncs: The number of calls to `sync` so far.
+        sync_seconds: The total duration of those calls.
     """
 
     def __init__(
@@ -91,11 +98,14 @@ class Journal:
         lock_seconds: float = DIRECTORY_LOCK_SECONDS,
         salt: Callable[[], bytes] = new_salt,
     ) -> Journal:
-        """The journal in this directory, an empty one if there is none. Blocks while it reads all segments.
+        """Open the journal in this directory, or create an empty one. This blocks while it reads all segments.
 
-        Raises `Unreachable` if another process keeps the directory, `ForeignDirectory` if it is another follower's,
-        `StorageFull` if not even what was not yet certainly synced can be stored again, `OSError` if the disk fails.
-        Raises `UnsupportedVersion`, with nothing changed, if any part has an unknown version.
+        Raises:
+            Unreachable: Another process holds the directory's lock.
+            ForeignDirectory: The directory belongs to another follower.
+            StorageFull: There is no space even to rewrite the records that may not have been fsynced.
+            UnsupportedVersion: Some part has an unknown version. Nothing has been changed.
+            OSError: The disk failed.
         """
         files = files or RealFiles()
         recovery = Recovery()
@@ -106,7 +116,7 @@ class Journal:
             log_checkpoint.remove_before(files, directory, recovery.superseded)
             if fresh.last:
                 _give_back(files, directory, fresh)
-            if recovery.found_damage:  # before the new segment records that logs are given up
+            if recovery.found_damage:  # before the new segment records that logs are discarded
                 quarantine.keep(files, directory)
             current = _start(files, directory, fresh, segment_bytes)
             log_checkpoint.keep_room(files, directory)
@@ -123,20 +133,23 @@ class Journal:
 
     @property
     def unsynced(self) -> bool:
-        """Whether something was written that counts only once it is synced; a confirmed mark is not."""
+        """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
         return self._current.needed > self._current.synced
 
     @property
     def unmarked(self) -> bool:
-        """Whether damage to what was synced last could still pass for a torn tail."""
+        """Whether corruption of the most recently fsynced records could still be mistaken for a torn tail."""
         return self._current.unmarked
 
     def reserve(self, size: int, *, trims: bool = False) -> None:
-        """Sees to it that records of `size` bytes in all have room; raises `StorageFull` with nothing changed if not.
+        """Make sure that records totalling `size` bytes fit, by starting a new segment if necessary.
 
-        On a full disk some place is kept for small records, promises and marks, with which databases can still be taken
-        over and read, and for what `trims` a log, which gives room back. Raises `StorageFailed` once the journal is
-        broken.
+        On a full disk, the end of the segment is reserved for two uses. Small records, such as promises and commit
+        positions, let databases still be taken over and read. Records `for_compaction` free space.
+
+        Raises:
+            StorageFull: The records do not fit. Nothing has been changed.
+            StorageFailed: The journal is broken.
         """
         if self._broken:
             raise StorageFailed(str(self._directory), self._broken)
@@ -146,7 +159,7 @@ class Journal:
                 self._rotate(size)
 
     def write(self, records: Sequence[Record]) -> list[Location]:
-        """Where each record is now, in order; durable after the next `sync`. Raises as `reserve` if they do not fit."""
+        """Append records and return their locations. They are durable after the next `sync`. Raises like `reserve`."""
         parts = [take_apart(record) for record in records]
         if not self._current.fits(size := sum(one.size for one in parts)):
             self.reserve(size)
@@ -158,7 +171,7 @@ class Journal:
             raise self._failed("journal write failed", error) from error
 
     def sync(self) -> None:
-        """All that was written is durable on return. Raises `StorageFailed`, for good."""
+        """Make everything written durable. A failure raises `StorageFailed` and breaks the journal permanently."""
         if self._broken:
             raise StorageFailed(str(self._directory), self._broken)
         began = boottime()
@@ -170,18 +183,21 @@ class Journal:
         self.sync_seconds += boottime() - began
 
     def mark(self) -> None:
-        """All that was written, but confirmed marks, is durable, and from now on damage to it is no torn tail."""
+        """Fsync the records that need it, and follow them with a durable sync mark.
+
+        Recovery can then tell corruption of those records from a torn tail. Commit positions need no fsync.
+        """
         with self._or_broken("journal write or fsync failed"):
             if self.unsynced:
-                self._current.sync()  # a mark tells of what is synced before it, and has room for one only
+                self._current.sync()  # a mark covers only earlier fsyncs, and there is space for just one
             if self.unmarked:
                 self._current.append([SYNCED])
                 self._current.sync()
 
     def prepare(self) -> None:
-        """Reserves the next segment if the current one is nearly full; cheap otherwise, and once that is done.
+        """Preallocate the next segment if the current one is nearly full. Otherwise this is cheap.
 
-        `has_room` tells whether it worked; if not, this tries again at each call.
+        `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
         if not self._prepared and (self._nearly_full or not self.has_room):
             with self._or_broken("journal preallocation failed"):
@@ -193,11 +209,11 @@ class Journal:
         return self._current.capacity - self._current.end < self._segment_bytes // 4
 
     def read(self, location: Location) -> bytes:
-        """The bytes of the piece stored there; raises `Corrupt` if they are not what was written."""
+        """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
         return self.read_many([location])[0]
 
     def read_many(self, locations: Sequence[Location]) -> list[bytes]:
-        """The bytes of the pieces stored there, in order; raises `Corrupt` if any are not what was written."""
+        """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
         for segment, group in groupby(locations, key=lambda location: location.segment):
             with self._opened(segment) as descriptor:
@@ -205,10 +221,10 @@ class Journal:
         return found
 
     def read_older(self, database: str, part: Part, after: Bookmark, limit: int) -> list[bytes] | None:
-        """Pieces behind `after`, up to about `limit` bytes, of a forgotten part; None if `after` is not in it.
+        """Return about `limit` bytes of chunks after `after` in an unindexed range, or None if it lacks `after`.
 
-        Reads all segments of the part, unless it was the last one that was asked for; for one thread at a time. Raises
-        `Corrupt` as `read_many`.
+        This scans all segments of the range, unless the previous call used the same range. Only one thread may call it
+        at a time. It raises `Corrupt` like `read_many`.
         """
         if self._found is None or self._found[0] is not part:
             self._found = None
@@ -225,7 +241,7 @@ class Journal:
         return None if chosen is None else self.read_many(log.index.locations[chosen])
 
     def _search(self, database: str, part: Part) -> HeldLog:
-        """Replays the database's records in these segments: what was cut away in between is so here, too."""
+        """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
         base, some = part.start, "an incarnation"
         state = Recovered.kept(
             Kept(
@@ -250,9 +266,9 @@ class Journal:
         return state.held
 
     def discard(self, checkpoint: Checkpoint | Assembled) -> None:
-        """Removes the segments before the checkpoint's first; what is left of them is in it. Cheap if there are none.
+        """Write the checkpoint and delete the segments before its first one. This is cheap if there are none.
 
-        Raises `StorageFull` with nothing changed: the checkpoint needs room, too.
+        The checkpoint needs space too. If `StorageFull` is raised, nothing has changed.
         """
         old = range(self.oldest, checkpoint.first)
         if not old:
@@ -265,7 +281,7 @@ class Journal:
         self.oldest = checkpoint.first
 
     def close(self) -> None:
-        """Syncs and marks what was written, and gives the directory back. Nothing may be called after this."""
+        """Fsync the journal, write a sync mark and unlock the directory. No method may be called afterwards."""
         try:
             if not self._broken:
                 self.mark()
@@ -274,7 +290,7 @@ class Journal:
             self._files.close(self._lock)
 
     def _rotate(self, size: int) -> None:
-        """Goes on in a new segment; the old one is synced by then, so nothing in it can be a torn tail."""
+        """Continue in a new segment. The old one is fsynced first, so it can never have a torn tail."""
         old = self._current
         if old.synced < old.end:
             old.sync()
@@ -325,7 +341,7 @@ class Journal:
             raise self._failed(what, error) from error
 
     def _failed(self, what: str, error: OSError) -> StorageFailed:
-        """From here on nothing is written: only the next start can tell what the disk holds."""
+        """Mark the journal as broken and return the error. Only the next start can tell what the disk holds."""
         self._broken = f"{what}: {describe_cause(error)}"
         return StorageFailed(str(self._directory), self._broken)
 
@@ -335,7 +351,7 @@ def _damaged(location: Location, reason: str) -> Corrupt:
 
 
 def _start(files: Files, directory: Path, fresh: Fresh, segment_bytes: int) -> OpenSegment:
-    """The segment that the journal goes on with, durable. With little room it is smaller, so that reads go on."""
+    """Durably create the segment to write to after recovery. If space is short it is smaller, so that reads work."""
     least = FIRST + len(fresh.body)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
     descriptor = segments.create(files, directory, fresh.header, fresh.body, [*sizes, least])
@@ -343,7 +359,7 @@ def _start(files: Files, directory: Path, fresh: Fresh, segment_bytes: int) -> O
 
 
 def _give_back(files: Files, directory: Path, fresh: Fresh) -> None:
-    """Returns what the newest segment had reserved behind its last live record; it is not written to again."""
+    """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
     descriptor = files.open(segments.path_of(directory, fresh.last))
     try:
         files.truncate(descriptor, fresh.last_end)

@@ -1,7 +1,7 @@
 """The logs of all databases in one follower's journal, with group commit.
 
-`FollowerLog` decides what a request changes, and the change is written immediately. The journal is synced once per
-iteration of the event loop. Replies are sent after that sync.
+`FollowerLog` decides what a request changes, and the change is written immediately. The journal is fsynced once per
+iteration of the event loop. Replies are sent after that fsync.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ from raylite.policies.errors import (
 from raylite.policies.query import to_failure
 
 Crash = Callable[[BaseException], None]
-"""Ends this process: only its next start can tell what the disk holds."""
+"""A function that ends the process after a disk failure. Only the next start can tell what the disk holds."""
 _ANSWERS = (core.Reply, core.Load, core.Search)
 _RECORDS = 4
-"""A request makes at most so many records beside its pieces."""
+"""The maximum number of records that a request writes in addition to its chunks."""
 
 
 class StoredLogs:
@@ -53,8 +53,9 @@ class StoredLogs:
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
-    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_entries` and these subsets: `_indexed`
-    has every log with pieces in memory, `_led` every log that expects heartbeats, and `_damaged` those given up.
+
+    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_entries` and three subsets: `_indexed`
+    has every log with chunks in memory, `_led` every log that expects heartbeats, and `_damaged` every discarded log.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
@@ -70,7 +71,7 @@ class StoredLogs:
         *,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        """Whatever the journal recovered is durable."""
+        """Take over the logs that the journal has recovered, all of which are durable."""
         self.full: Error | None = None
         self.journal, self._hold, self._on_failure, self._cork = journal, hold, crash, cork
         self._failure: Error | None = None
@@ -111,17 +112,17 @@ class StoredLogs:
 
     @property
     def has_room(self) -> bool:
-        """Whether the journal's next segment is reserved."""
+        """Whether the journal has space to grow. See `Journal.has_space`."""
         return self.journal.has_room
 
     @property
     def held(self) -> int:
-        """How many databases have a log here."""
+        """The number of databases that have a log on this follower."""
         return len(self._logs)
 
     @property
     def damaged(self) -> list[str]:
-        """Databases whose logs were damaged and are given up, by id."""
+        """The ids of the databases whose logs were discarded as corrupt."""
         return [*self._damaged]
 
     def missed(self, now: float, seconds: float) -> list[str]:
@@ -141,9 +142,9 @@ class StoredLogs:
         ]
 
     def leave(self, database: str, history: History | None = None) -> None:
-        """Lets go of a log that counts no more: this follower has just joined, as another incarnation.
+        """Drop an obsolete log by replacing it with the empty log of a new incarnation.
 
-        A log with confirmed entries that the database's `history` lacks is kept instead.
+        A log with committed entries that the database's `history` lacks is kept instead.
         """
         log = self._logs[database]
         if history is not None and log.conflicts_with(history):
@@ -153,7 +154,7 @@ class StoredLogs:
         self._join(database)
 
     def check(self, payload: m.Check) -> m.Lacking:
-        """Which of these databases have no log here, or another incarnation's; this takes no disk."""
+        """Report which of the listed logs are missing or differ from the request. This does no disk I/O."""
         positions = chain(payload.committed, repeat(None))
         lacking = (
             name
@@ -171,13 +172,13 @@ class StoredLogs:
         return log is not None and log.unled_seconds(now) >= seconds
 
     def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
-        """Handle a replication message. The reply is sent after the sync. Raises `StorageFailed`."""
+        """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
         if self._failure is not None:
             raise self._failure
         log = self._logs.get(payload.database)
         reply: Later[Payload] = Later(loop=self._loop)
         if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
-            self._answer(reply, self._without_log(payload))  # that it is deleted may just have been written
+            self._answer(reply, self._without_log(payload))  # the deletion may not be fsynced yet
             return reply
         try:
             self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Compact))
@@ -213,12 +214,12 @@ class StoredLogs:
         return m.Unknown(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
 
     def tick(self, now: float) -> None:
-        """Answers promises that waited for a lease, and keeps the journal tidy; raises `StorageFailed`."""
+        """Answer the deferred promise requests that are due, and maintain the journal. Raises `StorageFailed`."""
         if self._failure is not None:
             return
         for database in sorted(self._waiting):
             log = self._logs[database]
-            with suppress(StorageFull):  # it waits on
+            with suppress(StorageFull):  # the request stays deferred
                 self.journal.reserve(SMALL_BYTES)
                 log.wall_us = wall_us()
                 self._carry_out(log, log.tick(now))
@@ -245,18 +246,18 @@ class StoredLogs:
         first = self._pins.first_needed(self.journal.newest)
         if first > self.journal.oldest:
             if self.journal.unsynced:
-                self.journal.sync()  # it must not say more than the segments that are left
+                self.journal.sync()  # the checkpoint must not be ahead of the durable segments
             try:
                 self.journal.discard(self._entries.assemble(first))
             except StorageFull:
-                self._trimmed = True  # it is tried again with what is held then
+                self._trimmed = True  # retry later, with a new checkpoint
 
     def _changed(self, log: core.FollowerLog) -> None:
         self._pins.move(log.database, log.held.oldest)
         self._entries.changed(log)
 
     def close(self) -> None:
-        """Stores and answers what waits, and closes the journal."""
+        """Fsync the pending writes, send their replies and close the journal."""
         self._commit()
         self.journal.close()
 
@@ -275,7 +276,7 @@ class StoredLogs:
         return m.Joined(database, incarnation)
 
     def _carry_out(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
-        """Stores what a request has changed in its log, and answers once that is durable."""
+        """Write a request's changes to the journal, and queue its replies until those changes are durable."""
         records = [Record(log.database, one) for one in effects if not isinstance(one, _ANSWERS)]
         if records:
             self._wrote = True
@@ -283,9 +284,9 @@ class StoredLogs:
                 locations = self.journal.write(records)
             except StorageFull as error:
                 if any(not isinstance(record.change, StoreCommitted) for record in records):
-                    self._crash(error)  # more than was reserved: our bug, and nothing to vouch for
+                    self._crash(error)  # a bug: too little was reserved, and memory is ahead of the journal
                     raise
-                records, locations = [], []  # a lower mark is as true
+                records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
                     log.held.index.locations.append(location)
@@ -297,7 +298,7 @@ class StoredLogs:
                     self._let_go(log)
             if not log.dropped:
                 self._changed(log)
-        for effect in effects:  # after a write that failed nothing is answered
+        for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.Reply):
                 self._answer(cast("Later[Payload]", effect.to), effect.message)
             elif isinstance(effect, core.Load):
@@ -306,7 +307,7 @@ class StoredLogs:
                 self._hold(self._search(log, effect))
 
     def _let_go(self, log: core.FollowerLog) -> None:
-        """Replace the log of a deleted database with a tombstone, or list a damaged log."""
+        """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.dropped:
             self._damaged[log.database] = log
         else:
@@ -328,14 +329,14 @@ class StoredLogs:
         self._on_failure(error)
 
     def _answer(self, reply: Later[Payload], message: Payload) -> None:
-        """Queue a reply for the sync at the end of this iteration of the event loop."""
+        """Queue a reply for the fsync at the end of this iteration of the event loop."""
         self._replies.append((reply, message))
         if not self._committing:
             self._committing = True
             self._loop.call_soon(self._commit)
 
     def _commit(self) -> None:
-        """Sync the journal and send the queued replies. If the sync fails, crash without replying."""
+        """Fsync the journal and send the queued replies. If the fsync fails, crash without replying."""
         replies, self._replies, self._committing = self._replies, [], False
         if self._failure is not None:
             return
@@ -355,7 +356,7 @@ class StoredLogs:
         await self._read(log, effect, partial(self.journal.read_many, effect.locations))
 
     async def _search(self, log: core.FollowerLog, effect: core.Search) -> None:
-        """Reads a part that was forgotten; one at a time, for that takes a segment's memory."""
+        """Answer a read from an unindexed range. Reads run one at a time, as each loads a segment into memory."""
         async with self._searching:
             part = log.held.part_behind(effect.after)
             if part is None:
@@ -370,7 +371,7 @@ class StoredLogs:
     async def _read(
         self, log: core.FollowerLog, effect: core.Load | core.Search, read: Callable[[], list[bytes] | None]
     ) -> None:
-        """Answers with the pieces that `read` returns."""
+        """Call `read` on a thread, and reply with the chunks that it returns."""
         try:
             chunks = await threads.run(read)
         except Corrupt as error:
@@ -378,7 +379,7 @@ class StoredLogs:
             if is_held and not (log.dropped or log.gave_up):
                 self._crash(error)
                 return
-            chunks = None  # it was trimmed meanwhile
+            chunks = None  # the range was compacted during the read
         answer = (
             log.missing(effect.after)
             if chunks is None

@@ -59,7 +59,7 @@ def _claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
 
 
 def _settle(files: Files, directory: Path, owner: Owner) -> None:
-    """Writes the owner into a directory that has no segment yet, else compares."""
+    """Check that the directory belongs to `owner`. Assign it to `owner` if it has no owner and no segments."""
     names = files.names(directory)
     if OWNER in names:
         found = _read(files, directory)
@@ -91,7 +91,7 @@ def _read(files: Files, directory: Path) -> Owner:
     descriptor = files.open(directory / OWNER)
     try:
         return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=Owner)
-    except (ValueError, RecursionError) as error:  # also text that is no UTF-8
+    except (ValueError, RecursionError) as error:  # includes invalid UTF-8
         raise Corrupt(
             "a follower's journal directory",
             str(directory / OWNER),

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 
 class Pins:
-    """The oldest segment of each log that has pieces. That segment and all later ones must stay."""
+    """The oldest segment of each log that has chunks. That segment and all later ones must stay."""
 
     def __init__(self) -> None:
         self._segments: dict[str, int] = {}
         self._databases: dict[int, dict[str, None]] = {}
 
     def move(self, database: str, segment: int | None) -> None:
-        """Record a log's oldest segment, or None if the log has no pieces."""
+        """Record a log's oldest segment, or None if the log has no chunks."""
         if self._segments.get(database) == segment:
             return
         if (before := self._segments.pop(database, None)) is not None:

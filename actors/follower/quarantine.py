@@ -1,7 +1,7 @@
-"""Keeps the files of a damaged journal, so that an operator can still salvage them.
+"""Keeps the files of a corrupt journal, so that an operator can still salvage them.
 
-A follower that gives up a damaged log soon discards the segments that held it. The quarantine keeps a hard link to each
-file. Links need no room when they are made, and leave the journal usable for the logs that are intact.
+A follower that discards a corrupt log soon deletes the segments that held it. The quarantine keeps a hard link to each
+file. Links take no space when they are made, and leave the journal usable for the logs that are intact.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def keep(files: Files, directory: Path) -> None:
     """Link the journal's segments and checkpoint into its quarantine, durably. Repeating this after a crash is safe.
 
     Raises:
-        StorageFull: The disk has no room for the links.
+        StorageFull: The disk has no space for the links.
     """
     folder, numbers = directory / FOLDER, segment.numbers(files, directory)
     sources = [(number, "segment", segment.path_of(directory, number)) for number in numbers]

@@ -5,12 +5,12 @@ Layout, big-endian (docs/internals/formats.md):
 - magic, the segment's salt, version, kind, length of the database id
 - length and checksum of the payload
 - number of databases in the segment so far, including this one
-- offset up to which the segment was synced when the record was written
+- offset up to which the segment was fsynced when the record was written
 - checksum of the fields above, the id and the record's offset
 - id, payload
 
 Checksums use zlib's CRC-32, which detects every single-bit error and every burst of up to 32 bits. It takes 2
-microseconds per page and needs no dependency. The log's digest verifies pieces end to end. The salt is random, so that
+microseconds per page and needs no dependency. The log's digest verifies chunks end to end. The salt is random, so that
 blocks of an older segment, or a page that contains a copy of a journal, are never mistaken for a record.
 """
 
@@ -92,7 +92,7 @@ class Kind(enum.IntEnum):
 
 _KINDS = frozenset(map(int, Kind))
 LAZY = frozenset((Kind.COMMITTED, Kind.SYNCED))
-"""Kinds that nothing waits for: a log without them is as true."""
+"""The kinds of record that need no fsync, because a log is still correct without them."""
 
 
 class Parts(msgspec.Struct, frozen=True, gc=False):
@@ -105,7 +105,7 @@ class Parts(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Bytes of the whole record."""
+        """The size of the encoded record in bytes, including its header."""
         return HEAD_BYTES + len(self.database) + len(self.head) + len(self.body)
 
 
@@ -126,7 +126,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
 
 def take_apart(record: Record) -> Parts:
-    """Split a record into its encoded fields, without copying a piece's data."""
+    """Split a record into its encoded fields, without copying a chunk's data."""
     database = record.database.encode()
     if len(database) > ID_BYTES:
         raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
@@ -152,7 +152,7 @@ def take_apart(record: Record) -> Parts:
 
 
 def check_readable(kind: int, payload: memoryview) -> None:
-    """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a piece version that is unknown."""
+    """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a chunk version that is unknown."""
     if kind not in _KINDS:
         raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
     if kind == Kind.CHUNK:
@@ -160,7 +160,7 @@ def check_readable(kind: int, payload: memoryview) -> None:
 
 
 def decode_change(kind: int, payload: memoryview) -> Change:
-    """Decode the payload of any record except a PIECE. Raise `Corrupt` if it is invalid."""
+    """Decode the payload of any record except a CHUNK. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
             case Kind.COMMITTED:
@@ -183,14 +183,14 @@ def decode_change(kind: int, payload: memoryview) -> Change:
                 raise ValueError(f"payload has {len(payload)} bytes, expected none")
             case _:
                 raise Corrupt("a follower's journal", f"a record of kind {kind}", "unknown record kind")
-    except (struct.error, ValueError, RecursionError) as error:  # also text that is no UTF-8
+    except (struct.error, ValueError, RecursionError) as error:  # includes invalid UTF-8
         raise Corrupt(
             "a follower's journal", f"a record of kind {kind}", f"the record cannot be decoded: {error}"
         ) from error
 
 
 def decode_position(payload: memoryview) -> Bookmark:
-    """The bookmark at the beginning of a payload; raises `Corrupt` if that is shorter."""
+    """Decode the log position at the start of a payload. Raise `Corrupt` if the payload is too short."""
     if len(payload) < POSITION_BYTES:
         raise Corrupt(
             "a follower's journal",
@@ -219,7 +219,7 @@ class Encoder:
         self.end = offset
 
     def add(self, parts: Parts) -> Location:
-        """Puts one more record at the end."""
+        """Encode one more record, and return the location that it will have."""
         if parts.database:
             self._databases.add(parts.database)
         checksum = zlib.crc32(parts.body, zlib.crc32(parts.head))
@@ -235,14 +235,15 @@ class Encoder:
         return location
 
     def take(self, *, zeros: int = 0) -> bytes:
-        """All bytes, and as many zeros behind them."""
+        """Return the encoded records, followed by `zeros` zero bytes."""
         return b"".join((*self._buffers, bytes(zeros)))
 
 
 def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head | None:
-    """The head of the record at `index` of `data`, which is `offset` in its segment; None if there is no sound one.
+    """Decode the record header at `data[index:]`, whose offset in the segment is `offset`. Return None if invalid.
 
-    Raises `UnsupportedVersion` if it is sound and of another version, for then nothing here can be judged.
+    Raises `UnsupportedVersion` if the header is intact but has an unknown version, because the record's validity cannot
+    be judged then.
     """
     if index + HEAD_BYTES > len(data):
         return None

@@ -1,9 +1,12 @@
-"""Reads a journal at its start: what every database holds, what is damaged, what must be written anew.
+"""Journal recovery: rebuilds each database's log at startup, detects corruption and rewrites the unsynced tail.
 
-Damage and a torn tail differ by one place in the newest segment: before it everything was once synced, so a bad record
-there is damage, and the databases that it concerns are given up, the others go on. Behind it the journal ends at the
-first bad record, for an unsynced batch reaches the disk in any order; and the records up to there may be in the
-system's memory alone, even after a sync that failed. They are copied into a new segment and synced with it.
+The fsynced offset of the newest segment separates corruption from a torn tail. Everything before that offset was once
+durable, so an invalid record there is corruption: the logs of the affected databases are discarded, and the others are
+kept.
+
+After that offset, the journal ends at the first invalid record, because an unsynced batch can reach the disk in any
+order. The valid records up to there may exist only in the page cache, even after a failed fsync. They are therefore
+copied into a new segment and fsynced with it.
 """
 
 from __future__ import annotations
@@ -37,9 +40,13 @@ from raylite.policies.errors import Corrupt
 
 
 class Fresh(msgspec.Struct, frozen=True):
-    """The segment to go on with. body: its first records; databases: ids in them.
+    """The segment that must be created to finish recovery.
 
-    last: the segment that was the newest, 0 if there is no readable one; last_end: where its last live record ends.
+    Attributes:
+        body: The segment's first records, encoded.
+        databases: The ids of the databases in those records.
+        last: The number of the newest existing segment, or 0 if there is none or it is unreadable.
+        last_end: The offset at which the valid records of that segment end.
     """
 
     header: Header
@@ -50,10 +57,13 @@ class Fresh(msgspec.Struct, frozen=True):
 
 
 class Recovery:
-    """Applies segments in order, and writes nothing.
+    """Replays a journal's segments in order, without writing anything.
 
-    states: every database that the journal knows. salts: by segment. superseded: segments that the checkpoint has
-    replaced. found_damage: whether a file is unreadable, or a log is given up that no earlier start gave up.
+    Attributes:
+        states: The recovered state of every database in the journal, by id.
+        salts: The salt of each segment, by segment number.
+        superseded: The segment files that the checkpoint has replaced.
+        found_damage: Whether a file is unreadable, or a log is discarded that no earlier start had discarded.
     """
 
     def __init__(self) -> None:
@@ -63,9 +73,9 @@ class Recovery:
         self.found_damage = False
 
     def run(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes) -> Fresh:
-        """Reads the checkpoint and all segments, if any; what is returned must be durable before `states` are used.
+        """Read the checkpoint and all segments. The returned segment must be durable before `states` is used.
 
-        Raises `UnsupportedVersion` for anything that is intact but of an unknown version.
+        Raises `UnsupportedVersion` for anything that is intact but has an unknown version.
         """
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
@@ -85,7 +95,7 @@ class Recovery:
             [first - 1, *numbers], numbers, headers, [*headers[1:], None], strict=False
         ):
             if header is not None and header.previous != before:
-                self._lose(list(self.states))  # the segment between them is gone
+                self._lose(list(self.states))  # a segment before this one is missing
             adjacent = following is not None and following.previous == number
             newest = scan(files, directory, number, following if adjacent else None)
             self._replay(newest)
@@ -99,7 +109,7 @@ class Recovery:
         return Fresh(Header(first, salt, first - 1), b"", frozenset())
 
     def _replay(self, scanned: Scan) -> None:
-        """Applies what was certainly synced in one segment, then gives up what is damaged in it."""
+        """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
         if scanned.header is None:
             self.found_damage = True
             self._lose(list(self.states))
@@ -117,12 +127,17 @@ class Recovery:
         self._lose(lost)
 
     def _concerned(self, bad: Bad, scanned: Scan) -> frozenset[str]:
-        """Whose records the bad bytes may have held: with no sound head, of every database of the segment."""
+        """Return the databases whose records the invalid bytes may have held.
+
+        Without a valid record header, that is every database in the segment.
+        """
         if bad.database is not None:
             return frozenset((bad.database,))
         if scanned.databases > len(scanned.seen):
-            self.found_damage = True  # also if that database is unknown now
-            return scanned.seen.union(self.states)  # one of them has no other record here, and may be any
+            self.found_damage = True  # even if no other record names the affected database
+            return scanned.seen.union(
+                self.states
+            )  # some database has no valid record here, and it could be any
         return scanned.seen
 
     def _apply(self, item: Good, location: Location, lost: set[str]) -> None:
@@ -153,7 +168,7 @@ class Recovery:
         return Fresh(header, encoder.take(), frozenset(databases), last, scanned.end)
 
     def _tidy(self, encoder: Encoder) -> None:
-        """No log ends inside an entry, and whoever was given up stays so."""
+        """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
         for state in self.states.values():
             state.settle()
             tail = state.held.index.tail
@@ -175,7 +190,7 @@ class Recovery:
 
 
 def _successor(scanned: Scan, salt: bytes) -> Header:
-    """The header of the segment behind `scanned`, or of the one in its place if nothing in it was ever synced."""
+    """Return the header of the segment after `scanned`, or of its replacement if none of its records was fsynced."""
     old = scanned.header
     if old is not None and scanned.synced == FIRST:
         return msgspec.structs.replace(old, salt=salt, synced=FIRST, databases=0)
@@ -183,19 +198,19 @@ def _successor(scanned: Scan, salt: bytes) -> Header:
 
 
 class Good(msgspec.Struct, frozen=True, gc=False):
-    """A record whose checksums fit."""
+    """A journal record whose header and payload checksums are both valid."""
 
     head: Head
     payload: memoryview
 
     @property
     def start(self) -> int:
-        """Offset of the record."""
+        """The offset of the record in its segment."""
         return self.head.start
 
 
 class Bad(msgspec.Struct, frozen=True, gc=False):
-    """Bytes that are no sound record. database: whose record it is if its head is sound, else None."""
+    """A range of a segment that is not a valid record. `database` is set if the record's header is valid."""
 
     start: int
     end: int
@@ -203,9 +218,13 @@ class Bad(msgspec.Struct, frozen=True, gc=False):
 
 
 class Scan(msgspec.Struct, frozen=True):
-    """One segment. synced: everything before this offset was once synced; databases: how many it has had.
+    """The contents of one segment.
 
-    header: None if it is damaged, and then there are no items; seen: the databases of all sound heads.
+    Attributes:
+        header: The segment header, or None if it is corrupt. There are no items in that case.
+        synced: Everything before this offset was once fsynced.
+        databases: The number of databases that have had records in the segment.
+        seen: The databases named by the valid record headers.
     """
 
     number: int
@@ -217,7 +236,7 @@ class Scan(msgspec.Struct, frozen=True):
 
     @property
     def live(self) -> Sequence[Good]:
-        """Records that were not certainly synced, up to the first bad one."""
+        """The records that may not have been fsynced, up to the first invalid one."""
         tail: list[Good] = []
         for item in self.items:
             if item.start >= self.synced:
@@ -228,13 +247,13 @@ class Scan(msgspec.Struct, frozen=True):
 
     @property
     def end(self) -> int:
-        """Where the live records end."""
+        """The offset at which the `unsynced_tail` ends."""
         live = self.live
         return live[-1].head.end if live else self.synced
 
 
 def scan(files: Files, directory: Path, number: int, following: Header | None) -> Scan:
-    """Everything in one segment; following: the header of the next one, which says where this one ends."""
+    """Read and verify one segment. `following` is the next segment's header, which states where this one ends."""
     descriptor = files.open(path_of(directory, number))
     try:
         data = _read(files, descriptor, files.size(descriptor))
@@ -248,7 +267,7 @@ def scan(files: Files, directory: Path, number: int, following: Header | None) -
 
 
 def read_header(files: Files, directory: Path, number: int) -> Header | None:
-    """The header of one segment, None if it is damaged."""
+    """Return the header of a segment, or None if it is corrupt."""
     descriptor = files.open(path_of(directory, number))
     try:
         return decode_header(_read(files, descriptor, FIRST), number)
@@ -257,7 +276,7 @@ def read_header(files: Files, directory: Path, number: int) -> Header | None:
 
 
 def _read(files: Files, descriptor: int, size: int) -> bytes:
-    """The first `size` bytes; blocks that the disk cannot read are zeros, and so found damaged."""
+    """Return the first `size` bytes of a file. Unreadable blocks become zeros, which fail their checksums later."""
     try:
         return files.pread(descriptor, size, 0)
     except OSError as error:
@@ -290,7 +309,7 @@ def _summed_up(
 
 
 def _items(data: bytes, salt: bytes, end: int) -> Iterator[tuple[Good | Bad, Head | None]]:
-    """Good and bad stretches from the first record to `end`, each with its head if that is sound."""
+    """Yield a segment's valid records and invalid ranges up to `end`, each with its header if that is valid."""
     view = memoryview(data)
     offset = FIRST
     while offset < end:
@@ -312,7 +331,7 @@ def _judged(view: memoryview, head: Head, end: int) -> Good | Bad:
 
 
 def _next(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
-    """Where the next record with a sound head begins, `end` if none does."""
+    """Return the offset of the next record with a valid header, or `end` if there is none."""
     marker = MAGIC + salt
     while (offset := data.find(marker, offset, end)) >= 0:
         if decode_head(view, offset, offset, salt) is not None:

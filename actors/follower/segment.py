@@ -1,11 +1,11 @@
 """The segment files of a follower's journal. Each is preallocated and written once, from front to back.
 
 The header is stored twice, in the first two blocks. It is durable before the file gets its name. By then the previous
-segment is synced up to the end offset in this header, and data beyond that offset is ignored. Therefore only the newest
-segment can have a torn tail. Files are never reused, so no stale data can follow the end.
+segment is fsynced up to the end offset in this header, and data beyond that offset is ignored. Therefore only the
+newest segment can have a torn tail. Files are never reused, so no stale data can follow the end.
 
 Header layout, big-endian (docs/internals/formats.md): magic, version, salt, segment number; the previous segment's
-number, end offset and database count; this segment's synced offset and database count at creation; checksum.
+number, end offset and database count; this segment's fsynced offset and database count at creation; checksum.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
 BLOCK_BYTES = 4096
 FIRST = 2 * BLOCK_BYTES
-"""Offset of the first record."""
+"""The offset of the first record in a segment, after the two copies of the header."""
 _HEADER = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
 _SPARE = "spare"
 _NAME = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
@@ -50,7 +50,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 def encode_header(header: Header) -> bytes:
-    """The first `FIRST` bytes of a segment."""
+    """Return the first two blocks of a segment, each with a copy of the header."""
     fixed = _HEADER.pack(
         _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous, header.previous_end,
         header.previous_databases, header.synced, header.databases,
@@ -59,7 +59,7 @@ def encode_header(header: Header) -> bytes:
 
 
 def decode_header(data: bytes, number: int) -> Header | None:
-    """The header of segment `number` from its first bytes, None if both copies are damaged."""
+    """Decode the header of segment `number` from its first two blocks. Return None if both copies are corrupt."""
     for start in (0, BLOCK_BYTES):
         header = _decode_copy(data[start : start + BLOCK_BYTES])
         if header is not None and header.number == number:
@@ -79,12 +79,12 @@ def _decode_copy(block: bytes) -> Header | None:
 
 
 def path_of(directory: Path, number: int) -> Path:
-    """Where a segment is."""
+    """Return the path of the segment file with this number."""
     return directory / f"{number:016x}{SEGMENT_SUFFIX}"
 
 
 def numbers(files: Files, directory: Path) -> list[int]:
-    """The numbers of the segments in a directory, ascending."""
+    """Return the numbers of the segments in a directory, in ascending order."""
     found = map(_NAME.fullmatch, files.names(directory))
     return sorted(int(match[1], 16) for match in found if match is not None)
 
@@ -92,7 +92,7 @@ def numbers(files: Files, directory: Path) -> list[int]:
 class OpenSegment:
     """The segment that is being written. Only one thread may use it.
 
-    `needed` is the end offset of the last record that requires a sync. `synced <= end <= capacity` always holds, and
+    `needed` is the end offset of the last record that requires an fsync. `synced <= end <= capacity` always holds, and
     there is always space for a sync mark after the last record.
     """
 
@@ -106,23 +106,23 @@ class OpenSegment:
 
     @property
     def unmarked(self) -> bool:
-        """Whether there are synced records that no durable sync mark covers yet."""
+        """Whether there are fsynced records that no durable sync mark covers yet."""
         return min(self.needed, self.synced) > self._noted
 
     @property
     def databases(self) -> int:
-        """How many databases have records here."""
+        """The number of databases that have records in this segment."""
         return len(self._databases)
 
     def fits(self, size: int) -> bool:
-        """Whether records of `size` bytes in all have room, and a mark behind them."""
+        """Return whether there is space for `size` bytes of records, followed by a sync mark."""
         return self.end + size + SYNCED.size <= self.capacity
 
     def append(self, records: Sequence[Parts]) -> list[Location]:
-        """Writes records that fit, by one call to the system. After an error the segment must not be written to."""
+        """Write records, which must fit, with one system call. After an error the segment must not be written to."""
         encoder = Encoder(self.header.number, self.header.salt, self.end, self.synced, self._databases)
         locations = [encoder.add(one) for one in records]
-        ahead = 0  # how many zeros to write behind the records: none if the next ones overwrite zeros anyway
+        ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
         if encoder.end > self._zeroed and encoder.end - self.end < JOURNAL_ZERO_BYTES:
             ahead = min(JOURNAL_ZERO_BYTES, self.capacity - encoder.end)
         self._files.pwrite(self._descriptor, encoder.take(zeros=ahead), self.end)
@@ -133,20 +133,20 @@ class OpenSegment:
         return locations
 
     def sync(self) -> None:
-        """All that was written is durable on return. After an error the segment must not be written to."""
+        """Make everything written durable. After an error the segment must not be written to."""
         self._files.fdatasync(self._descriptor)
         self.synced, self._noted = self.end, self._noting
 
     def close(self) -> None:
-        """Gives the file back."""
+        """Close the segment file without an fsync."""
         self._files.close(self._descriptor)
 
 
 def create(files: Files, directory: Path, header: Header, body: bytes, sizes: Sequence[int]) -> int:
-    """A descriptor of a new segment that holds `body` durably; an older file of its number is replaced in one step.
+    """Durably create a segment with `body` and return its descriptor. It atomically replaces one of that number.
 
-    sizes: bytes to preallocate, the next one is tried when there is no room. Raises `StorageFull`, with nothing
-    changed, if there is none for the last.
+    `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
+    raises `StorageFull` and changes nothing.
     """
     with full_as_error(directory):
         descriptor = files.open(directory / _SPARE, create=True)
@@ -188,7 +188,7 @@ def _reserve(files: Files, descriptor: int, sizes: Sequence[int]) -> None:
 
 
 def _zero(files: Files, descriptor: int, end: int) -> None:
-    """Zeros behind `end`: blocks that were never written sync more slowly."""
+    """Write zeros after the offset `end`, because an fsync is slower for blocks that have never been written."""
     ahead = min(JOURNAL_ZERO_BYTES, files.size(descriptor) - end)
     if ahead > 0:
         files.pwrite(descriptor, bytes(ahead), end)

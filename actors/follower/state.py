@@ -1,4 +1,4 @@
-"""What a journal holds of one database: its records, applied in order."""
+"""Rebuilds one database's log by replaying its journal records in order."""
 
 from __future__ import annotations
 
@@ -31,10 +31,13 @@ _InLog = StoreChunk | StoreCommitted | StoreTruncate | StorePromise | StoreBoots
 
 
 class Recovered:
-    """One database's state, as its follower goes on with it after a start.
+    """The state of one database as recovered from the journal. A discarded or dropped log is always empty.
 
-    held: its log; noted: a record says that it was given up; dropped: one says that it is deleted, and that holds
-    whatever else is found. Invariant: when it was given up or dropped there is no log.
+    Attributes:
+        held: The recovered log.
+        gave_up: The log is corrupt and has been discarded.
+        noted: The journal already records that the log was discarded.
+        dropped: The journal records that the database was deleted. No other record or corruption overrides that.
     """
 
     def __init__(self, database: str) -> None:
@@ -50,9 +53,10 @@ class Recovered:
 
     @classmethod
     def kept(cls, kept: Kept) -> Recovered:
-        """The state that a checkpoint has. What is `replay`ed next may begin earlier, until `settle`.
+        """Return the state in a checkpoint entry. Until `finish_replay`, replayed records may be older than it.
 
-        So at first its log may have had another end than the base, one that is cut away later.
+        At first those records may therefore belong to a branch of the log that does not lead to the base, and that a
+        later record truncates.
         """
         state = cls(kept.database)
         state.incarnation, state.promised = kept.incarnation, kept.promised
@@ -64,28 +68,28 @@ class Recovered:
         return state
 
     def settle(self) -> None:
-        """All is replayed: whoever still waits for the record to go on from has lost it."""
+        """End the replay. Discard the log if the record at which its replay should resume never appeared."""
         if self._awaited is not Awaited.NOTHING:
             self.lose()
         self._detached, self._settled = False, True
 
     @property
     def index(self) -> LogIndex:
-        """The newest part of the log."""
+        """The in-memory index of the newest part of the log."""
         return self.held.index
 
     @property
     def end(self) -> Bookmark:
-        """The place of the last piece, whether or not it completes its entry."""
+        """The position of the last chunk, whether or not it completes its entry."""
         return self.index.position(len(self.index.chunks))
 
     def forget(self, segment: int) -> None:
-        """See `HeldLog.forget`."""
+        """Drop the committed chunks before this segment from the index, once the replay has reached the base."""
         if not self._detached:
             self.held.forget(segment)
 
     def apply(self, change: Change, location: Location) -> None:
-        """One more change, written at `location`. Raises `Corrupt`, unchanged, if it cannot come here."""
+        """Apply the change stored at `location`. If it is invalid here, raise `Corrupt` and change nothing."""
         if isinstance(change, StoreDropped):
             self._begin(self.incarnation, self.held.joined_in)
             self.dropped = True
@@ -102,7 +106,7 @@ class Recovered:
             self._apply(change, location)
 
     def replay(self, kind: int, payload: memoryview, location: Location) -> None:
-        """`apply` for a record read from disk; a piece is checked by the digest of the log before it."""
+        """Decode and apply a record read from disk. A chunk is verified against the running digest of the log."""
         if kind != Kind.CHUNK:
             self.apply(decode_change(kind, payload), location)
         elif self._awaited is Awaited.JOINED or self.gave_up:
@@ -118,7 +122,7 @@ class Recovered:
             self.apply(StoreChunk(chunk, b""), location)
 
     def lose(self) -> None:
-        """Found damaged: what is left of it says nothing any more, unless that it is deleted."""
+        """Discard the log as corrupt. A deleted database stays deleted."""
         if self.dropped:
             return
         self.gave_up = True
@@ -126,7 +130,7 @@ class Recovered:
         self.held = HeldLog(LogIndex(origin(self.database), None), joined_in=self.held.joined_in)
 
     def _attaches(self, payload: memoryview, location: Location) -> bool:
-        """Whether a piece follows the base, so the log ended there, whatever had been before."""
+        """Return whether a chunk directly follows the base, which proves that the log ended there at that time."""
         position = decode_position(payload)
         if position == self.held.base:
             self._detached, self._awaited, self.held.begins_in = False, Awaited.NOTHING, location.segment
@@ -160,14 +164,14 @@ class Recovered:
                     index.found(members)
             case StoreBase(base):
                 if base.position == self.held.base and self._awaited is Awaited.BASE:
-                    self._awaited = Awaited.NOTHING  # what followed it then may have been cut away since
+                    self._awaited = Awaited.NOTHING  # the chunks after it may have been truncated since
                 self.held.begin_behind(base)
                 self.held.begins_in = location.segment
 
     def _cut(self, position: Bookmark) -> None:
         held = self.held
         if not self._settled and position != held.base and position.sequence <= held.base.sequence:
-            held.index.cut(0)  # the base was cut away, and stored again later
+            held.index.cut(0)  # the base entry was truncated, and appended again later
             self._detached, self._awaited = True, Awaited.BASE
         if self._detached:
             self._detached = position != held.base
@@ -180,7 +184,7 @@ class Recovered:
         held.index.cut(count)
 
     def _find(self, position: Bookmark) -> int:
-        """How many pieces lead up to `position`."""
+        """Return the number of chunks up to `position`. Raise `Corrupt` if it is not in the log."""
         count = self.index.find(position)
         if count is None:
             raise self._corrupt(f"entry {position} is not in the log")

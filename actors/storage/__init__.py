@@ -1,1 +1,1 @@
-"""Files: one SQLite database, its WAL and WAL-index, the follower's journal."""
+"""Local files: the directory of a primary or replica, SQLite's WAL format, and the ports to the disk."""

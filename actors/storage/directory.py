@@ -1,4 +1,7 @@
-"""A copy's directory on disk: its one owner, and the record of what is in it (see `generation`)."""
+"""The directory of a primary or replica: its lock, and the record of what its database file contains.
+
+See `generation` for the layout.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 
 DATABASE: Final = "database"
 MARKS: Final = "marks"
-"""What a replica tells readers on its node: see `actors/replica/in_process.py`."""
+"""The file in which a replica publishes its log position to readers on its node (`actors/replica/in_process.py`)."""
 _SCRATCH: Final = "scratch-"
 _LOCK: Final = "lock"
 _RECORD: Final = "record"
@@ -38,14 +41,18 @@ _ID_BYTES: Final = 16
 _CHECK_BYTES: Final = 16
 _RECORD_VERSION: Final = 2
 _LOCK_POLL_SECONDS: Final = 0.02
-"""Pause between attempts to lock a directory. It delays a takeover by at most this much."""
+"""The pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
 
 class Record(msgspec.Struct, frozen=True):
-    """What a database file holds; as a file it has a checksum, for a flipped bit can make a bookmark of another epoch.
+    """States which log entries a database file contains.
 
-    certain: every entry up to this one, whole. goal: if there is one, parts of entries up to it as well, so nothing
-    is read from the file before all up to the goal has been written to it again.
+    The stored form has a checksum, because a flipped bit could yield a valid bookmark of another epoch.
+
+    Attributes:
+        applied: The file contains every entry up to this one completely.
+        goal: If set, the file may also contain parts of later entries up to this one. It must not be read until all
+            entries up to the goal have been written to it again.
     """
 
     database_id: str
@@ -54,19 +61,19 @@ class Record(msgspec.Struct, frozen=True):
     goal: Bookmark | None = None
 
     def encode(self) -> bytes:
-        """The record as JSON."""
+        """Encode the record as JSON with a checksum."""
         goal = str(self.goal) if self.goal else ""
         stored = _Stored(_RECORD_VERSION, self.database_id, self.boot, str(self.certain), goal)
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
     def decode(cls, encoded: bytes) -> Record:
-        """The record in these bytes; raises `Corrupt` if there is none."""
+        """Decode a stored record. Raise `Corrupt` if it is invalid."""
         try:
             stored = msgspec.json.decode(encoded, type=_Stored)
             goal = Bookmark.parse(stored.goal) if stored.goal else None
             certain = Bookmark.parse(stored.certain)
-        except (ValueError, RecursionError, BookmarkError) as error:  # also text that is no UTF-8
+        except (ValueError, RecursionError, BookmarkError) as error:  # includes invalid UTF-8
             raise Corrupt(
                 "the metadata of a local database copy", f"file `{_RECORD}`", "the file cannot be decoded"
             ) from error
@@ -90,15 +97,16 @@ class _Stored(msgspec.Struct, frozen=True):
     check: str = ""
 
     def checksum(self) -> str:
-        """Of all but `check`."""
+        """Return the checksum of all fields except `check`."""
         body = msgspec.json.encode(msgspec.structs.replace(self, check=""))
         return blake2b(body, digest_size=_CHECK_BYTES).hexdigest()
 
 
 class Directory:
-    """A directory that this process alone uses until `release` or its end.
+    """The directory of a primary or replica, locked by this process until `release` or until it exits.
 
-    id: 32 hex digits, made with the directory.
+    Attributes:
+        id: 32 random hexadecimal digits, chosen when the directory is created.
     """
 
     def __init__(self, path: Path, lock: int, boot: str) -> None:
@@ -108,14 +116,14 @@ class Directory:
 
     @classmethod
     def claim(cls, path: Path, seconds: float) -> Self:
-        """The directory, made if need be; raises `Unreachable` if another holds it for `seconds`. Blocks."""
+        """Create the directory if needed and lock it, blocking for up to `seconds`. Then raise `Unreachable`."""
         while True:
             try:
                 path.mkdir(parents=True, exist_ok=True)
                 lock = RealFiles().lock(path / _LOCK, seconds)
             except FileNotFoundError:  # another process has just removed it
                 continue
-            except FileExistsError as error:  # so it has, or there is something that is no directory
+            except FileExistsError as error:  # the same race, unless the path exists and is not a directory
                 if os.path.lexists(error.filename) and not os.path.isdir(error.filename):
                     raise
                 continue
@@ -142,7 +150,7 @@ class Directory:
 
     @classmethod
     def claim_or_fresh(cls, path: Path, seconds: float) -> Self:
-        """The blocking form of `acquire`."""
+        """Lock the directory or a new one beside it, like `acquire`, but block the calling thread."""
         try:
             return cls._claim_clean(path, seconds)
         except Unreachable:
@@ -165,13 +173,13 @@ class Directory:
         return directory
 
     def release(self) -> None:
-        """Lets others claim the directory. Nothing in it may be in use."""
+        """Unlock the directory. No file in it may still be in use."""
         lock, self._lock = self._lock, -1
         if lock >= 0:
             os.close(lock)
 
     def read_record(self) -> Record | None:
-        """The record, None if there is none; raises `Corrupt`."""
+        """Return the record of the database file, or None if there is none. Raise `Corrupt` if it is invalid."""
         try:
             return Record.decode((self.path / _RECORD).read_bytes())
         except FileNotFoundError:
@@ -196,14 +204,14 @@ class Directory:
             raise full_or(error, str(self.path)) from error
 
     def read_keys(self, certain: Bookmark) -> Keys:
-        """The keys of writes at that entry, as far as they were written with it; else all up to it are forgotten."""
+        """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
         try:
             return open_keys(certain, (self.path / _KEYS).read_bytes())
         except (FileNotFoundError, Corrupt):
             return Keys(certain.sequence)
 
     def write_keys(self, certain: Bookmark, keys: Keys) -> None:
-        """Keeps the keys for a record that has this place; raises `StorageFull` or OSError."""
+        """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
         sealed = seal_keys(certain, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
@@ -216,23 +224,23 @@ class Directory:
 
     @property
     def spool(self) -> Path:
-        """The folder of files on their way in or out of the copy."""
+        """The folder for the temporary files of imports and exports."""
         return self.path / _SPOOL
 
     def forget(self) -> None:
-        """From now on no generation can begin with what is in the directory."""
+        """Delete the record, so that no later generation reuses the database file in this directory."""
         (self.path / _RECORD).unlink(missing_ok=True)
 
     def is_forgotten(self) -> bool:
-        """Return whether the last owner left a file and called `forget`, as it does when the file is corrupt."""
+        """Return whether the last owner left a file and called `invalidate`, as it does when the file is corrupt."""
         return not (self.path / _RECORD).exists() and bool(self.folders())
 
     def folders(self) -> list[Path]:
-        """The folders of generations, oldest first."""
+        """Return the generation folders, oldest first."""
         return sorted(self.path.glob(f"{_FOLDER}{'[0-9]' * _FOLDER_DIGITS}"))
 
     def next_folder(self) -> Path:
-        """Makes a folder with a number above all there are; raises `StorageFull` or OSError."""
+        """Create and return the folder of the next generation. Raises `StorageFull` or OSError."""
         folders = self.folders()
         number = int(folders[-1].name.removeprefix(_FOLDER)) + 1 if folders else 1
         folder = self.folder(number)
@@ -243,7 +251,7 @@ class Directory:
         return folder
 
     def folder(self, number: int) -> Path:
-        """The folder of a generation, the first of which has number 1."""
+        """Return the path of a generation's folder. Generations are numbered from 1."""
         return self.path / f"{_FOLDER}{number:0{_FOLDER_DIGITS}}"
 
     def _read_id(self) -> str:
@@ -257,26 +265,26 @@ class Directory:
 
 
 def scratch_folder(directory: Path) -> Path:
-    """Return an unused path for a temporary folder in a copy's directory. The next owner removes leftovers."""
+    """Return an unused path for a temporary folder in a database directory. The next owner removes leftovers."""
     return directory / f"{_SCRATCH}{token_hex(8)}"
 
 
 def generations_at(place: Path) -> list[Path]:
-    """The folders of all generations of the copy whose directory is `place`, or a fresh one beside it."""
+    """Return the generation folders in a database directory and in the substitute directories beside it."""
     places = [place, *place.parent.glob(f"{place.name}{_FRESH}*")]
     return [folder for one in places for folder in one.glob(f"{_FOLDER}*")]
 
 
 def seal_keys(certain: Bookmark, keys: Keys) -> bytes:
-    """The keys at that entry, as a file has them."""
+    """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(certain).encode() + keys.encode()
     return blake2b(body, digest_size=_CHECK_BYTES).digest() + body
 
 
 def open_keys(certain: Bookmark, data: bytes) -> Keys:
-    """The keys in these bytes; raises `Corrupt` if they are damaged, or those of another entry.
+    """Decode a `keys` file. Raise `Corrupt` if it is invalid, or was saved at a position other than `applied`.
 
-    There is a checksum because nothing else would show that a key or an outcome changed.
+    The file has a checksum because nothing else would reveal a changed key or outcome.
     """
     check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
     place = str(certain).encode()
@@ -290,7 +298,7 @@ def open_keys(certain: Bookmark, data: bytes) -> Keys:
 
 
 def _names(path: Path, descriptor: int) -> bool:
-    """Whether the file of this name is the one of this descriptor: it may have been removed meanwhile."""
+    """Return whether `path` still names the open file, which another process may have removed."""
     try:
         found = path.stat()
     except FileNotFoundError:
@@ -300,9 +308,9 @@ def _names(path: Path, descriptor: int) -> bool:
 
 
 def dismiss_readers(folder: Path) -> None:
-    """Has other processes read the database in this folder no more: they share the lock of its marks while they do.
+    """Stop in-process reads of the database in this folder, and wait for the running ones to end.
 
-    Raises `Corrupt` if one of them does not end.
+    Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
     """
     marks = folder / MARKS
     if not marks.exists():
@@ -315,21 +323,21 @@ def dismiss_readers(folder: Path) -> None:
             str(folder),
             "raylite cannot safely update this copy after a restart, because a client is still reading it",
         ) from error
-    os.pwrite(lock, bytes(os.fstat(lock).st_size), 0)  # it may be mapped: nobody believes it when it is empty
+    os.pwrite(lock, bytes(os.fstat(lock).st_size), 0)  # readers may have it mapped, and ignore it once zeroed
     os.close(lock)
 
 
 def remove_generation(folder: Path) -> None:
-    """Removes a copy's files. Who found some of them gone would read an older state, and take it for the newest."""
-    with contextlib.suppress(Corrupt):  # one that does not end has its files open
+    """Delete a generation, after stopping its readers. With some files gone, they would take old data as current."""
+    with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
         dismiss_readers(folder)
     shutil.rmtree(folder)
 
 
 def remove_copies(folder: Path) -> None:
-    """Removes the directories of all copies of one database on this node, and `folder`, which has them. Blocks.
+    """Delete `folder`, which has the directories of one database's primary and replicas on this node. This blocks.
 
-    Raises `Unreachable` while a process uses one of them, or removes it too; OSError if the disk fails.
+    Raises `Unreachable` while another process uses or removes one of them, and OSError if the disk fails.
     """
     with contextlib.suppress(FileNotFoundError):  # another follower of this node was quicker
         for copy in folder.iterdir():
@@ -338,7 +346,7 @@ def remove_copies(folder: Path) -> None:
 
 
 def _remove_copy(place: Path) -> None:
-    """Removes the directory of one copy; raises `Unreachable` while a process uses it."""
+    """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
     directory = Directory.claim(place, 0)
     try:
         for generation in directory.folders():
@@ -350,9 +358,10 @@ def _remove_copy(place: Path) -> None:
 
 
 class Leftovers:
-    """The copies on a node that nobody uses any more: databases sleep, and wake elsewhere.
+    """Deletes the unused database directories on a node, such as those of a database that woke on another node.
 
-    `_since`: when each copy was first found as it is now, on the clock of `boottime`. Who uses one makes a generation.
+    Every new owner of a directory creates a generation. `_since` holds the `boottime` at which each directory's newest
+    generation was first seen.
     """
 
     def __init__(self, databases: Path) -> None:
@@ -360,17 +369,17 @@ class Leftovers:
         self._since: dict[str, float] = {}
 
     def remove(self, now: float, seconds: float) -> None:
-        """Removes those that have been the same for so long, and that no process has. Blocks."""
+        """Delete the unlocked directories that have had no new generation for `seconds`. This blocks."""
         self._since = {one: self._since.get(one, now) for one in self._newest_generations()}
         for generation in [one for one, since in self._since.items() if now - since >= seconds]:
-            self._since[generation] = now  # one that is in use is the same for long
+            self._since[generation] = now  # if it is still in use, wait a full period before the next attempt
             copy = (self._databases / generation).parent
             with contextlib.suppress(Error, OSError):
                 _remove_copy(copy)
                 copy.parent.rmdir()
 
     def _newest_generations(self) -> Iterator[str]:
-        """Yield a relative path for each copy. With 50,000 databases, `Path` objects cost too much time and memory."""
+        """Yield each directory's newest generation as a relative path. `Path` is too costly for 50,000 databases."""
         for database in _list(str(self._databases)):
             for copy in _list(f"{self._databases}/{database}"):
                 names = _list(f"{self._databases}/{database}/{copy}")

@@ -1,4 +1,4 @@
-"""Ports to the disk, so that tests can number and fail each call: `Files` for a journal, `Medium` for a replica."""
+"""Ports to the disk, so that tests can count and fail each call: `Files` for a journal, `Medium` for a replica."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _FULL = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 
 
 def is_full(error: OSError) -> bool:
-    """Whether there was no room: on the disk, in a quota, or within the size that a file may have."""
+    """Return whether an error means lack of space: a full disk, an exceeded quota or the file size limit."""
     return error.errno in _FULL
 
 
 @contextmanager
 def full_as_error(directory: Path) -> Generator[None]:
-    """Turns the system's errors about a lack of room into `StorageFull`."""
+    """Convert an OSError that means lack of space into `StorageFull`."""
     try:
         yield
     except OSError as error:
@@ -34,54 +34,54 @@ def full_as_error(directory: Path) -> Generator[None]:
 
 
 class Files(Protocol):
-    """Files by descriptor. Every method raises `OSError` as the system does; nothing is durable before a sync."""
+    """File operations by descriptor. They raise OSError like the system calls. Nothing is durable before an fsync."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """A descriptor for reading and writing; `create`: the file is made if there is none."""
+        """Open a file for reading and writing, and return its descriptor. With `create`, create it if missing."""
         ...
 
     def close(self, descriptor: int) -> None:
-        """Gives the descriptor back, and the lock that it holds."""
+        """Close a descriptor, which also releases its lock."""
         ...
 
     def size(self, descriptor: int) -> int:
-        """The file's size in bytes."""
+        """Return the file's size in bytes."""
         ...
 
     def pread(self, descriptor: int, size: int, offset: int) -> bytes:
-        """`size` bytes from `offset`, fewer only at the file's end."""
+        """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
         ...
 
     def pwrite(self, descriptor: int, data: bytes, offset: int) -> None:
-        """Writes all of `data`; after an error any part of it may be there."""
+        """Write all of `data` at `offset`. After an error, any part of it may have been written."""
         ...
 
     def allocate(self, descriptor: int, size: int) -> None:
-        """Makes the file at least `size` bytes long, zeros where nothing was, with the disk's blocks reserved."""
+        """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
         ...
 
     def truncate(self, descriptor: int, size: int) -> None:
-        """Makes the file `size` bytes long."""
+        """Set the file's size to `size` bytes."""
         ...
 
     def fdatasync(self, descriptor: int) -> None:
-        """Contents and size are durable on return. After an error nobody knows which parts are: never retry."""
+        """Make the file's contents and size durable. Never retry after an error: what is durable is then unknown."""
         ...
 
     def sync_directory(self, path: Path) -> None:
-        """Names made, changed and removed in this directory are durable on return."""
+        """Make the creation, renaming and removal of files in this directory durable."""
         ...
 
     def make_directory(self, path: Path) -> None:
-        """The directory and those above it exist, durably."""
+        """Durably create a directory and its parents, unless they exist."""
         ...
 
     def names(self, path: Path) -> list[str]:
-        """The names in a directory, ascending."""
+        """Return the sorted names in a directory."""
         ...
 
     def rename(self, old: Path, new: Path) -> None:
-        """`new` names the file of `old`, in one step; what `new` named is gone."""
+        """Atomically rename `old` to `new`, replacing any file of that name."""
         ...
 
     def link(self, old: Path, new: Path) -> None:
@@ -89,19 +89,19 @@ class Files(Protocol):
         ...
 
     def unlink(self, path: Path) -> None:
-        """Removes a name."""
+        """Remove a file's name from its directory."""
         ...
 
     def lock(self, path: Path, seconds: float) -> int:
-        """A descriptor that holds the lock of this file, made if need be, until it is closed or the process ends.
+        """Lock a file, creating it if needed. Return a descriptor that holds the lock until it is closed.
 
-        Waits at most `seconds`, then raises `BlockingIOError`.
+        The lock also ends with the process. Raises `BlockingIOError` after waiting for `seconds`.
         """
         ...
 
 
 class RealFiles:
-    """The operating system's files."""
+    """The implementation of `Files` that calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
         """See `Files.open`."""
@@ -176,7 +176,7 @@ class RealFiles:
         os.unlink(path)
 
     def lock(self, path: Path, seconds: float) -> int:
-        """See `Files.lock`. By `flock`, so a descriptor of the same process shuts others of it out, too."""
+        """See `Files.lock`. This uses `flock`, so the lock also excludes other descriptors of the same process."""
         deadline = machine.boottime() + seconds
         with ExitStack() as undo:
             descriptor = self.open(path, create=True)
@@ -188,7 +188,7 @@ class RealFiles:
 
 
 def _locked(descriptor: int, deadline: float) -> bool:
-    """Whether the lock was free; raises once the deadline is over."""
+    """Try to lock a file and return whether that succeeded. After the deadline, raise `BlockingIOError` instead."""
     try:
         machine.here.lock_file(descriptor)
     except BlockingIOError:
@@ -199,46 +199,46 @@ def _locked(descriptor: int, deadline: float) -> bool:
 
 
 class Medium(Protocol):
-    """How a replica stores into `-wal` and `-shm`.
+    """The operations with which a replica writes SQLite's `-wal` and `-shm` files.
 
-    Stores show in the order of the calls to every other process, once `barrier` has returned.
+    Once `barrier` has returned, every other process sees the writes in the order of the calls.
     """
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
-        """Writes all of `data` into a file; raises `StorageFull` or OSError, what was written then is undefined."""
+        """Write all of `data` to a file. After `StorageFull` or OSError, any part of it may have been written."""
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """Stores one aligned 16- or 32-bit cell of mapped memory, atomically."""
+        """Atomically store one aligned 16-bit or 32-bit cell of mapped memory."""
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:
-        """Copies bytes into mapped memory."""
+        """Copy bytes into mapped memory."""
 
     def barrier(self) -> None:
-        """No store after this is seen before one that came before it."""
+        """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
 
 
 class Direct:
-    """The medium itself."""
+    """The implementation of `Medium` that writes to real files and memory."""
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
-        """See `Medium`."""
+        """See `Medium.write`."""
         write_all(fd, data, offset, "a replica's WAL")
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """See `Medium`."""
+        """See `Medium.put`."""
         cells[index] = value
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:
-        """See `Medium`."""
+        """See `Medium.copy`."""
         target[offset : offset + len(data)] = data
 
     def barrier(self) -> None:
-        """See `Medium`."""
+        """See `Medium.barrier`."""
         machine.here.memory_barrier()
 
 
 def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: str) -> None:
-    """Writes all of `data` at `offset`; raises `StorageFull` that names `what`, or OSError."""
+    """Write all of `data` at `offset`. Raise OSError, or a `StorageFull` that names `what` if space runs out."""
     try:
         written = os.pwrite(fd, data, offset)
         while written < len(data):
@@ -248,5 +248,5 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
 
 
 def full_or(error: OSError, what: str) -> StorageFull | OSError:
-    """`StorageFull` if that is what the error says, else the error."""
+    """Return `StorageFull` if the error means lack of space, and otherwise the error itself."""
     return StorageFull(what, describe_cause(error, what)) if is_full(error) else error

@@ -1,19 +1,17 @@
-"""A copy's directory on disk: whose it is, what its database file certainly holds, and one folder a process.
+"""Generations of a database file: each process that uses a primary's or replica's directory gets its own folder.
 
-    lock                     held by `flock` while a process uses the directory; its text is the directory's id
-    record                   what the database file holds, and in which boot of the machine that was true
-    generation-00000007/     database, database-wal, database-shm of the process that uses it now; a replica's marks
-    keys                     a primary's: which writes it made lately (see `Keys`), and at which entry that was so
-    drill, swept             a primary's: when its archive was last verified and swept
-    transfers/               whole databases on their way in or out; emptied at a start
+    lock                     locked with `flock` by the directory's owner; contains the directory's id
+    record                   which log entries the database file contains, and the boot id for which that holds
+    generation-00000007/     the owner's database, database-wal and database-shm, and a replica's marks
+    keys                     a primary's recent idempotency keys, and the log position at which they were saved
+    drill, swept             when a primary last ran the restore check and retention on its archive
+    transfers/               temporary files of imports and exports; emptied at startup
 
-SQLite believes every whole transaction that it finds in a `-wal`, confirmed or not. So a process never opens what an
-earlier one left there: it moves the database file alone into a folder of its own, which no name ever meant before.
+SQLite recovers every complete transaction that it finds in a `-wal` file, even one that no quorum has stored. A process
+therefore never opens its predecessor's WAL. It moves only the database file into a new folder with an unused name.
 
-Nothing here is synced. The files are a cache: after a reboot the record does not count, and within one boot the
-system's page cache keeps what a process wrote before it died.
-
-Brings a database file that nobody has open to a confirmed entry, without a WAL: for a primary that starts.
+Nothing here is fsynced, because the files are only a cache. The record is invalid after a reboot. Within one boot, the
+page cache keeps what a process wrote before it died.
 """
 
 from __future__ import annotations
@@ -38,11 +36,12 @@ _COUNT_AT: Final = 28
 
 
 class Generation:
-    """One process's folder with the database file, which nothing else has open at first.
+    """One process's folder with the database file. When it is created, no other process has that file open.
 
-    doubt: why the file was made anew, empty, at the database's origin; "" if it was carried over or never was;
-    is_new: whether it was not carried over.
-    keys: those of writes at the entry that the file is certainly at; a primary and its replay keep them there.
+    Attributes:
+        doubt: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
+        is_new: Whether the file was created instead of taken over from the previous generation.
+        keys: The idempotency keys as of the entry `applied`. The primary and its replay keep them in step with it.
     """
 
     def __init__(
@@ -56,9 +55,9 @@ class Generation:
 
     @classmethod
     def begin(cls, directory: Directory, database_id: str) -> Generation:
-        """A generation with the file that the one before left, if its record vouches for it, else an empty one.
+        """Start a generation with the previous one's file if its record is valid, and otherwise with an empty file.
 
-        If the record has a goal the file may hold parts of entries: see `Record`.
+        If the record has a goal, the file may contain partly applied entries (see `Record`).
         """
         try:
             record, database = _examine(directory, database_id)
@@ -80,7 +79,7 @@ class Generation:
 
     @classmethod
     def anew(cls, directory: Directory, database_id: str, doubt: str) -> Generation:
-        """A generation with an empty file at the database's origin; what was there before is removed."""
+        """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
 
         def write(path: Path) -> None:
             try:
@@ -92,9 +91,9 @@ class Generation:
 
     @classmethod
     def seed(cls, path: Path, database_id: str, certain: Bookmark, write: Callable[[Path], None]) -> None:
-        """Has the directory at `path` hold a file that `write` makes, which is at that entry, for whoever claims it.
+        """Prepare the directory `path` for its next owner with a database file at `applied`, which `write` creates.
 
-        Raises `Unreachable` if a process uses the directory, and what `write` raises; then it holds nothing.
+        Raises `Unreachable` if a process uses the directory. If `write` raises, the directory has no usable file.
         """
         directory = Directory.claim(path, 0)
         try:
@@ -104,7 +103,7 @@ class Generation:
 
     @staticmethod
     def unseed(path: Path) -> None:
-        """Removes what `seed` laid there, unless somebody has taken it, or does now."""
+        """Delete a directory that `seed` prepared, unless a process has used it or is using it."""
         if not path.is_dir():
             return
         try:
@@ -130,18 +129,18 @@ class Generation:
 
     @property
     def certain(self) -> Bookmark:
-        """The entry that the file is certainly at."""
+        """The position up to which the database file certainly contains every entry."""
         return self.record.certain
 
     @property
     def goal(self) -> Bookmark | None:
-        """The entry up to which parts may be in the file."""
+        """The position up to which the file may contain partly applied entries, or None."""
         return self.record.goal
 
     def set_goal(self, goal: Bookmark) -> None:
-        """To be called before anything of the entries up to `goal`, all confirmed, is written to the file.
+        """Record that the committed entries up to `goal` are about to be written. Call this before writing them.
 
-        Raises `Corrupt` if the file may hold parts beyond it already.
+        Raises `Corrupt` if the file may already contain parts of later entries.
         """
         if self.record.goal and self.record.goal.sequence > goal.sequence:
             raise Corrupt(
@@ -153,9 +152,9 @@ class Generation:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
 
     def set_certain(self, certain: Bookmark, keys: Keys | None = None) -> None:
-        """To be called when the file holds all up to `certain`, and nothing more than parts up to a goal behind it.
+        """Record that the file contains every entry up to `applied`, and beyond it only parts up to the goal.
 
-        keys: there, if they are known.
+        `keys` are the idempotency keys as of that entry, if they are known.
         """
         if keys is not None:
             self.directory.write_keys(certain, keys)
@@ -168,18 +167,18 @@ class Generation:
             self._replace(msgspec.structs.replace(self.record, certain=certain, goal=None))
 
     def forget(self) -> None:
-        """Makes the next generation begin with an empty file. Any thread may call it."""
+        """Make the next generation start with an empty file. Any thread may call this."""
         self._forgotten = True
         self.directory.forget()
 
     def _replace(self, record: Record) -> None:
         self.directory.write_record(record)
         self.record = record
-        if self._forgotten:  # by another thread meanwhile
+        if self._forgotten:  # another thread called `invalidate` in the meantime
             self.directory.forget()
 
     def _lengthen(self) -> None:
-        """SQLite opens no file that is shorter than page 1 says; pages that are missing come with the goal."""
+        """Extend the file to the size in its header, or SQLite would reject it. Replay fills in the missing pages."""
         with self.database.open("r+b") as file:
             head = file.read(_COUNT_AT + 4)
             size = int.from_bytes(head[_COUNT_AT:]) * PAGE_SIZE
@@ -188,7 +187,7 @@ class Generation:
 
 
 def _examine(directory: Directory, database_id: str) -> tuple[Record | None, Path]:
-    """The record and the database file that it vouches for; no record: no file counts. Raises `Corrupt`."""
+    """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
     record = directory.read_record()
     if record is None:
         return None, directory.path
@@ -222,17 +221,18 @@ def _remove_all_but(directory: Directory, kept: Path) -> None:
 
 
 class Replay:
-    """Brings a database file that nobody has open to a confirmed entry, without a WAL: for a primary that starts.
+    """Applies log chunks directly to a database file, without a WAL, to bring a new primary's file up to date.
 
-    Pages go straight into the file; SQLite must not have it open. The record's goal is set on entering this context and
-    its certain place on leaving, if all went well and `position` is reached. An older goal behind `position` stays.
+    SQLite must not have the file open. Entering this context sets the record's goal to the committed entry `position`.
+    Leaving it records `position` as applied, if it was reached without an error. An older goal beyond `position` is
+    kept.
     """
 
     def __init__(self, generation: Generation, position: Bookmark) -> None:
         self.position, self.reached = position, generation.certain
         self._generation = generation
         goal = generation.goal
-        # One of an earlier epoch is not behind `position` in any log.
+        # A goal of an earlier epoch cannot come after `position` in any log.
         self._ends_early = bool(goal and goal.sequence > position.sequence and goal.epoch >= position.epoch)
         self._old_goal = None if self._ends_early else goal
         self._keys = generation.keys.copy()
@@ -246,7 +246,7 @@ class Replay:
         return self
 
     def write(self, encoded: bytes | memoryview) -> Bookmark:
-        """Writes the next piece; returns its place. Raises `Corrupt` if it cannot be the next, `StorageFull`."""
+        """Apply the next chunk and return its position. Raise `Corrupt` if it is out of order, or `StorageFull`."""
         chunk = describe(self.reached, encoded)
         header, pages = decode_pages(encoded)
         if self.reached == self.position or (pages.numbers and header.page_size != PAGE_SIZE):

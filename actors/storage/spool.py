@@ -1,4 +1,4 @@
-"""Files on their way in or out of a copy, in one folder of its directory; none outlives its process for long."""
+"""Temporary files for imports and exports. The next owner of their folder deletes those that a process leaves."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ DIGEST_BYTES: Final = 16
 
 
 class Spool:
-    """The folder; the directory that it is in belongs to this process alone, so what is in it is left over."""
+    """A folder of temporary files. Only this process uses its parent, so any files found at startup are leftovers."""
 
     def __init__(self, folder: Path, *, clear: bool = True) -> None:
-        """Without `clear` this does no I/O. `Directory.acquire` has already cleared the spool of a copy."""
+        """Empty the folder, unless `clear` is false. `Directory.acquire` empties the spool of its directory itself."""
         self.folder = folder
         if clear:
             shutil.rmtree(folder, ignore_errors=True)
 
     def create(self, size: int) -> SpoolFile:
-        """A new empty file for `size` bytes; raises `StorageFull` if the disk has no room for them. Blocks."""
+        """Create an empty file that will hold `size` bytes. Raise `StorageFull` if they do not fit. This blocks."""
         with translated(self.folder):
             self.folder.mkdir(exist_ok=True)
             free = shutil.disk_usage(self.folder).free
@@ -42,9 +42,9 @@ class Spool:
 
 
 class SpoolFile:
-    """One file; made empty, gone after `remove`. Its methods block, and may be called from any thread.
+    """A temporary file, which starts empty and exists until `remove`. Any thread may call its blocking methods.
 
-    They raise `StorageFull`, or `Unreachable` where the disk fails or the file was removed.
+    They raise `StorageFull`, or `Unreachable` if the disk fails or the file has been removed.
     """
 
     def __init__(self, path: Path) -> None:
@@ -52,22 +52,22 @@ class SpoolFile:
         path.touch(exist_ok=False)
 
     def write(self, data: bytes, offset: int) -> None:
-        """Writes all of `data` at `offset`."""
+        """Write all of `data` at `offset`."""
         with translated(self.path), self.path.open("r+b", buffering=0) as file:
             write_all(file.fileno(), data, offset, str(self.path))
 
     def read(self, offset: int, length: int) -> bytes:
-        """Up to `length` bytes from `offset` on."""
+        """Read up to `length` bytes at `offset`."""
         with translated(self.path), self.path.open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
 
     def digest(self, check: Callable[[], None]) -> str:
-        """The digest of all its bytes; `check` is called between blocks and may raise."""
+        """Return the digest of the file's contents. `check` is called between blocks and may raise."""
         with translated(self.path):
             return digest_of(self.path, check)
 
     def remove(self) -> None:
-        """Removes it, and what SQLite has left beside it; what a failing disk keeps, the next process removes."""
+        """Delete the file and SQLite's files beside it. Errors are ignored, as the next process deletes leftovers."""
         for suffix in ("", "-journal", "-wal", "-shm"):
             with contextlib.suppress(OSError):
                 self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
@@ -75,7 +75,7 @@ class SpoolFile:
 
 @contextlib.contextmanager
 def translated(path: Path) -> Generator[None]:
-    """Turns what a disk refuses into errors of the tree."""
+    """Convert an OSError on a temporary file into `StorageFull` or `Unreachable`."""
     try:
         yield
     except OSError as error:
@@ -87,7 +87,10 @@ def translated(path: Path) -> Generator[None]:
 
 
 def digest_of(path: Path, check: Callable[[], None]) -> str:
-    """BLAKE2b of a file, 16 bytes as hexadecimal digits. Blocks; `check` is called between blocks and may raise."""
+    """Return a file's 16-byte BLAKE2b digest in hexadecimal. `check` is called between blocks and may raise.
+
+    This blocks while it reads the file.
+    """
     digest = blake2b(digest_size=DIGEST_BYTES)
     with path.open("rb", buffering=0) as file:
         while block := file.read(_BLOCK):

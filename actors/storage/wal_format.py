@@ -1,18 +1,12 @@
 """SQLite's WAL file: header, frames and their checksums (https://sqlite.org/fileformat2.html, section 4).
 
-A file header of 32 bytes, then frames of 24 bytes and a page. Each frame's checksum goes on from the one before
-it, so a frame is valid only behind the very frames that it was written behind. The checksum is a linear
-recurrence modulo 2**32 over pairs of 32-bit words:
+A WAL has a 32-byte header, followed by frames that each have a 24-byte header and a page. Each frame's checksum
+continues from the previous one, so a frame is valid only after the frames that preceded it when it was written. The
+checksum is a linear recurrence modulo 2**32 over pairs of 32-bit words:
 
     s1 += x0 + s2;  s2 += x1 + s1
 
 So n words act on (s1, s2) as one 2x2 matrix, plus two dot products of the words with constant weights.
-
-The image that every database starts from: the same bytes everywhere.
-
-One page 1 of an empty database as SQLite's file format lays it out (https://sqlite.org/fileformat2.html, 1.3 and
-1.6): 4096-byte pages, UTF-8, write and read version 2 (WAL). Offset 92 ("version valid for") equals the change
-counter at 24, so that SQLite believes the size at 28; the version at 96 is a constant too, not the build's.
 """
 
 from __future__ import annotations
@@ -59,7 +53,12 @@ def _empty() -> bytes:
 
 
 EMPTY: Final[bytes] = _empty()
-"""Page 1 of an empty database in WAL mode, `PAGE_SIZE` bytes."""
+"""The empty database from which every log starts: page 1 in WAL mode, with the same bytes on every machine.
+
+It follows https://sqlite.org/fileformat2.html, sections 1.3 and 1.6: 4096-byte pages, UTF-8, and write and read version
+2 (WAL). Offset 92 ("version valid for") equals the change counter at offset 24, so that SQLite trusts the size at
+offset 28. The SQLite version at offset 96 is a constant, not that of the build.
+"""
 
 
 Order = Literal["little", "big"]
@@ -70,27 +69,33 @@ HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
 FRAME_BYTES: Final = FRAME_HEADER_BYTES + PAGE_SIZE
 CHUNK_FRAMES: Final = 256
-"""Frames that are read or written at once: about a mebibyte."""
+"""The number of WAL frames that are read or written at once, which is about one mebibyte."""
 
 _MAGIC: Final = 0x377F0682
 _VERSION: Final = 3_007_000
 _MASK: Final = 0xFFFFFFFF
 _HEADER = struct.Struct(">IIII8sII")
 FRAME_HEADER: Final = struct.Struct(">II8sII")
-"""Page; 0 unless the frame ends a transaction, then the database's size in pages; salts; the checksum's two words."""
+"""A WAL frame header: page number, database size in pages (0 unless the frame commits), salts and checksum."""
 _START = struct.Struct(">II8s")
 _SUM = struct.Struct(">II")
 
 
 class WalHeader(msgspec.Struct, frozen=True):
-    """The first 32 bytes. order: of the words that checksums run over; checkpoint: a counter; salts: 8 bytes."""
+    """The 32-byte header of a WAL file.
+
+    Attributes:
+        order: The byte order of the words that the checksums cover.
+        checkpoint: The checkpoint sequence number.
+        salts: The two salts, 8 bytes in all.
+    """
 
     order: Order
     checkpoint: int
     salts: bytes
 
     def encode(self) -> tuple[bytes, Checksum]:
-        """The header's bytes, and the checksum that the first frame goes on from."""
+        """Return the encoded header and its checksum, from which the first frame's checksum continues."""
         magic = _MAGIC | (self.order == "big")
         head = _HEADER.pack(magic, _VERSION, PAGE_SIZE, self.checkpoint, self.salts, 0, 0)[:-8]
         total = checksum(head, (0, 0), self.order)
@@ -98,7 +103,7 @@ class WalHeader(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, encoded: bytes) -> WalHeader:
-        """The header in 32 bytes; raises `Corrupt` if it is none, or of a page size other than `PAGE_SIZE`."""
+        """Decode a WAL header. Raise `Corrupt` if it is invalid or its page size is not `PAGE_SIZE`."""
         if len(encoded) != HEADER_BYTES:
             raise Corrupt(
                 "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}"
@@ -117,17 +122,17 @@ class WalHeader(msgspec.Struct, frozen=True):
 
 
 def frame_offset(frame: int) -> int:
-    """Where in the file a frame begins; frames count from 1."""
+    """Return the offset of a frame in the WAL file. Frames are numbered from 1."""
     return HEADER_BYTES + (frame - 1) * FRAME_BYTES
 
 
 def native_order() -> Order:
-    """The order of words that SQLite itself uses on this machine."""
+    """Return the byte order that SQLite uses for WAL checksums on this machine."""
     return "little" if sys.byteorder == "little" else "big"
 
 
 def checksum(data: bytes | memoryview, start: Checksum, order: Order) -> Checksum:
-    """The checksum of some words (a multiple of 8 bytes) that goes on from `start`; for short data."""
+    """Continue the WAL checksum `start` over `data`, a multiple of 8 bytes. Use this only for short data."""
     s1, s2 = start
     words = struct.unpack(f"{'<' if order == 'little' else '>'}{len(data) // 4}I", data)
     for x0, x1 in zip(words[::2], words[1::2], strict=True):
@@ -139,14 +144,14 @@ def checksum(data: bytes | memoryview, start: Checksum, order: Order) -> Checksu
 def start_frame(
     frames: bytearray, index: int, page: int, database_pages: int, content: bytes | memoryview
 ) -> None:
-    """Puts a page into the buffer's frame of this index (from 0), without salts and checksum."""
+    """Write a page into frame `index` (from 0) of a buffer. `seal_frames` adds the salts and the checksum."""
     offset = index * FRAME_BYTES
     _START.pack_into(frames, offset, page, database_pages, b"")
     frames[offset + FRAME_HEADER_BYTES : offset + FRAME_BYTES] = content
 
 
 def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: Order) -> Checksum:
-    """Fills in salts and checksums of a buffer of whole frames; returns the last one's checksum."""
+    """Fill in the salts and checksums of a buffer of complete frames, and return the last frame's checksum."""
     words = np.frombuffer(frames, "<u4" if order == "little" else ">u4").reshape(-1, FRAME_BYTES // 4)
     first, second = words.dot(_WEIGHTS[0]).tolist(), words.dot(_WEIGHTS[1]).tolist()
     (a, b), (c, d) = _STEP
@@ -159,7 +164,7 @@ def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: Order) 
 
 
 def _weigh(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
-    """What each of the words adds to s1 and to s2 (a pair of weights for each of its pairs), and the matrix."""
+    """Return the weight of each word in s1 and in s2, grouped in `pairs` pairs, and the matrix of those pairs."""
     first: list[Checksum] = []
     second: list[Checksum] = []
     (a, b), (c, d) = (1, 0), (0, 1)
@@ -171,7 +176,7 @@ def _weigh(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, 
 
 
 def _frame_weights() -> tuple[tuple[Words, Words], tuple[Checksum, Checksum]]:
-    """Weights for the words of a whole frame: its first 8 bytes and its page count, salts and checksum do not."""
+    """Return the checksum weights and matrix of a frame. Its salts and its checksum field have weight zero."""
     first, second, step = _weigh(1 + PAGE_SIZE // 8)
     for weights in (first, second):
         weights[1:1] = [(0, 0), (0, 0)]
