@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 
 from raylite.actors.core.gate import Waiting
-from raylite.actors.features.calls.admission import admitted, with_output
+from raylite.actors.features.calls.jobs import admitted, with_output
 from raylite.actors.features.calls.pool import FunctionPool
 from raylite.actors.features.calls.run import CallSite
 from raylite.actors.features.vectors.indexing import VectorIndexing
@@ -29,7 +29,7 @@ from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile, Ran
 from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.request import FileJob, WriteRequest
+from raylite.actors.writer.jobs import FileJob, WriteRequest
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits

@@ -11,7 +11,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.file import Ran
-from raylite.actors.writer.request import FileJob
+from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, NotPrimary, StorageFull, Unreachable

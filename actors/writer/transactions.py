@@ -9,7 +9,7 @@ import msgspec
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.request import Transaction, TransactionState, WriteRequest
+from raylite.actors.writer.jobs import Transaction, TransactionState, WriteRequest
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.config import Config

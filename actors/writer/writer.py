@@ -24,7 +24,7 @@ from raylite.actors.scheduler.workers import Workers, resolve
 from raylite.actors.sqlite.execution import Apart
 from raylite.actors.writer.file import PrimaryFile, Ran
 from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.request import Transaction, WriteRequest
+from raylite.actors.writer.jobs import Transaction, WriteRequest
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
 from raylite.policies.query import Mode

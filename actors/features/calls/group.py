@@ -16,7 +16,7 @@ from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.request import WriteRequest
+from raylite.actors.writer.jobs import WriteRequest
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
 from raylite.policies.features.calls import Call, Returned

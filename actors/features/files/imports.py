@@ -18,7 +18,7 @@ from raylite.actors.primary.opening import Opening
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.request import FileJob
+from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable

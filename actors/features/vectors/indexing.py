@@ -8,7 +8,7 @@ from typing import Final
 
 from raylite.actors.platform import machine
 from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.request import FileJob
+from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark

@@ -48,7 +48,7 @@ from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.request import WriteRequest
+from raylite.actors.writer.jobs import WriteRequest
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
