@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
 
 import msgspec
 
 from raylite.actors.core.gate import Waiting
-from raylite.actors.features.calls.jobs import admitted, with_output
-from raylite.actors.features.calls.pool import FunctionPool
-from raylite.actors.features.calls.run import CallSite
-from raylite.actors.features.vectors.indexing import VectorIndexing
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.replicator import Replicator
@@ -29,7 +25,7 @@ from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile, Ran
 from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.jobs import FileJob, WriteRequest
+from raylite.actors.writer.jobs import FileJob, JobFactory, WriteJob
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -44,12 +40,15 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.features.calls import Call
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 
 class Dispatcher:
     """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`.
+
+    Args:
+        job_factories: Creates the write job for each type of query.
+        after_write: Called after each write job has run.
 
     Attributes:
         drained_until: Until when new queries are rejected, because the primary is about to be stopped.
@@ -66,6 +65,8 @@ class Dispatcher:
         archiving: Archiving | None,
         cursors: Cursors,
         damaged: Callable[[Exception], None],
+        job_factories: Mapping[type[Query], JobFactory],
+        after_write: Callable[[], None],
     ) -> None:
         core, config = replicator.core, service.settings.config
         assert core.queries is not None, "the takeover is complete"
@@ -81,15 +82,11 @@ class Dispatcher:
         self._admission = workers.shared.admission if workers.shared else None
         self._admitted = self._drains = 0
         self.drained_until = 0.0
-        pool = workers.shared.functions if workers.shared else FunctionPool(config, 1)
-        self._own_pool = None if workers.shared else pool
-        site = CallSite(core.name, service.name, service.region, config, pool)
-        self.writer = Writer(core.name, file, workers, hand_over, self, site)
+        self._job_factories, self._after_write = job_factories, after_write
+        self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
         self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
         self.transactions = Transactions(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
-        self._indexing = VectorIndexing(file, self.run, service.hold)
-        self._indexing.start_if_due()
 
     # Requests
 
@@ -103,17 +100,14 @@ class Dispatcher:
             waited: Seconds since the query arrived.
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
-        if type(query) is Call:
-            query = admitted(query, self._service.settings.config)
-        is_read = query.only_reads or query.expect_read
-        if is_read and query.transaction:  # it would stay open on a pooled connection
-            raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
-        self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
-        response: Later[Answer | Failure] = Later(loop=self._loop)
-        if is_read:
+        response: Later[Answer | Failure]
+        if (query.only_reads or query.expect_read) and type(query) is Query:
+            if query.transaction:  # it would stay open on a pooled connection
+                raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
+            self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
             read = Request(query, arrived, seconds)
-            self._queries[read] = response
+            response = self._queries[read] = Later(loop=self._loop)
             if (found := self.reads.read_inline(query, seconds - waited)) is None:
                 read.cursor = self._cursors.prepare(query)
                 self.reads.submit(read)
@@ -121,8 +115,10 @@ class Dispatcher:
                 read.apply(Transition.START)
                 self.read_finished(read, *found)
             return response
-        write = WriteRequest(query, arrived, seconds)
-        self._queries[write] = response
+        write = self._job_factories[type(query)](query, arrived, seconds)
+        query = write.query
+        self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
+        response = self._queries[write] = Later(loop=self._loop)
         try:
             if query.transaction:
                 self.transactions.attach(write, caller)
@@ -135,17 +131,16 @@ class Dispatcher:
             self.writer.submit(write)
         return response
 
-    async def run(self, bookmark: str, seconds: float, job: FileJob) -> tuple[Ran, Bookmark]:
+    async def run(self, job: FileJob) -> tuple[Ran, Bookmark]:
         """Run a job on the writer. Return its result and its bookmark, once all that it saw has a quorum."""
-        self._admit(bookmark)
-        request = WriteRequest(Query("", Mode.MANY, (), bookmark, seconds), boottime(), seconds, job)
+        self._admit(job.query.bookmark)
         result: asyncio.Future[tuple[Ran, Bookmark]] = self._loop.create_future()
-        self._jobs[request] = result
-        self.writer.submit(request)
+        self._jobs[job] = result
+        self.writer.submit(job)
         try:
             return await result
         except asyncio.CancelledError:
-            self.writer.withdraw(request, Cancelled("the request"))
+            self.writer.withdraw(job, Cancelled("the request"))
             raise
 
     @contextlib.contextmanager
@@ -199,7 +194,7 @@ class Dispatcher:
         scripts = [
             one for one in self._queries if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
-        writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteRequest)]
+        writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteJob)]
         for request in writes:
             self.writer.withdraw(request, NotPrimary(self._name, self._replicator.core.epoch))
         if force:
@@ -213,7 +208,7 @@ class Dispatcher:
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
         for request in (*self._queries, *self._jobs):
-            if isinstance(request, WriteRequest):
+            if isinstance(request, WriteJob):
                 self.fail(request, NoReply(self._name, reason))
             else:
                 self.fail(request, Unreachable(f"database {self._name!r}", reason))
@@ -223,8 +218,6 @@ class Dispatcher:
         self.stop()
         await self.reads.close()
         await self.writer.join()
-        if self._own_pool is not None:
-            await self._own_pool.stop()
 
     def _admit(self, bookmark: str, *, goes_on: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
@@ -257,7 +250,7 @@ class Dispatcher:
         """See `read_pool.Sink`."""
         self._finish(request, Ran(execution, position, False))
 
-    def write_finished(self, request: WriteRequest, ran: Ran) -> None:
+    def write_finished(self, request: WriteJob, ran: Ran) -> None:
         """See `writer.Owner`."""
         error = ran.execution.error
         if request.transaction is not None:
@@ -266,7 +259,7 @@ class Dispatcher:
             lost = self.transactions.lost(request.query)
             ran = msgspec.structs.replace(ran, execution=Execution([], False, lost))
         self._finish(request, ran)
-        self._indexing.start_if_due()
+        self._after_write()
 
     def fail(self, request: Request, error: Error) -> None:
         """Respond with an error, unless the request has its response already."""
@@ -274,7 +267,7 @@ class Dispatcher:
             return
         has_run = request.state is RequestState.AWAITING_QUORUM
         request.apply(Transition.FAIL)
-        if isinstance(request, WriteRequest) and request.transaction is not None and not has_run:
+        if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
             self.transactions.step_ended(request.transaction, error)
         self._dismiss()
         if request in self._queries:
@@ -309,8 +302,8 @@ class Dispatcher:
             self._queries.pop(request).give(NEEDS_WRITER)
         else:
             answer = self._served.answer(request.query, ran.execution, bookmark, request.arrived, ran_at)
-            if type(answer) is Failure and type(request.query) is Call:
-                answer = with_output(answer, ran.execution)
+            if type(answer) is Failure and isinstance(request, WriteJob):
+                answer = request.add_details(answer, ran.execution)
             self._queries.pop(request).give(answer)
 
     # The state of the primary, for the writer and the read pool

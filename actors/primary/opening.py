@@ -65,26 +65,19 @@ class Opening:
         """See `Dispatcher.submit`; raises as `_required`."""
         return self._required(query.database).submit(query, waited, caller)
 
-    async def run(self, database: str, bookmark: str, seconds: float, job: FileJob) -> tuple[Ran, Bookmark]:
+    async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
         """See `Dispatcher.run`; raises as `_required`."""
-        return await self._required(database).run(bookmark, seconds, job)
-
-    async def run_once_open(
-        self, database: str, bookmark: str, seconds: float, job: FileJob
-    ) -> tuple[Ran, Bookmark]:
-        """As `run`, but first wait for a primary that is opening."""
-        await self.wait(min(seconds, limits.TRANSFER_CALL_SECONDS))
-        return await self.run(database, bookmark, seconds, job)
+        return await self._required(database_id).run(job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """See `Dispatcher.admitted`; raises as `_required`."""
         return self._required(database).admitted(bookmark)
 
     @contextlib.asynccontextmanager
-    async def admitted_once_open(self, database: str) -> AsyncGenerator[None]:
+    async def admitted_once_open(self, database_id: str) -> AsyncGenerator[None]:
         """As `admitted`, but first wait for a primary that is opening."""
         await self.wait(limits.OPENING_SECONDS)
-        with self.admitted(database, ""):
+        with self.admitted(database_id, ""):
             yield
 
     def damaged(self, error: Corrupt) -> None:

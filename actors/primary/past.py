@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raylite.actors.cold.fork import fork_base
-from raylite.actors.features.files.imports import take
+from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import threads
 from raylite.actors.primary.archiving import Archiving
@@ -78,9 +78,8 @@ class PrimaryPast:
 
     async def restore(self, bookmark: str) -> Restored:
         """Makes the database what it was at that bookmark, as one entry. Raises what a write raises."""
-        with closing(Replacement(await self.prepare(bookmark))) as replacement:
-            seconds = limits.TRANSFER_SECONDS
-            _, mark = await self._opening.run(self._database_id, bookmark, seconds, replacement.run)
+        with closing(Replacement(await self.prepare(bookmark), bookmark)) as replacement:
+            _, mark = await self._opening.run(self._database_id, replacement)
             return Restored(str(mark), replacement.undo)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
@@ -91,7 +90,7 @@ class PrimaryPast:
         """
         await self._opening.wait()
         with self._opening.admitted(self._database_id, bookmark):
-            taken = await take(self._opening.run, self._database_id, bookmark)
+            taken = await take_snapshot(self._opening, self._database_id, bookmark)
             goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
             try:
                 if goal.digest == taken.bookmark.digest:
@@ -111,7 +110,7 @@ class PrimaryPast:
     async def take(self) -> Taken:
         """What the database is now, confirmed; whoever asked closes the snapshot."""
         await self._opening.wait()
-        return await take(self._opening.run, self._database_id, "")
+        return await take_snapshot(self._opening, self._database_id, "")
 
     async def verify(self) -> Verified:
         """Compares the database, whole, with what cold storage alone gives at the same entry; see `cold.verify`.

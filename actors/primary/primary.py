@@ -13,8 +13,12 @@ from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
+from raylite.actors.features.calls.jobs import Calls
+from raylite.actors.features.calls.pool import FunctionPool
+from raylite.actors.features.calls.run import CallSite
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.features.vectors.indexing import VectorIndexing
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.primary.archiving import Archiving, CommittedLog, as_problem
@@ -41,6 +45,7 @@ from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.queries import QueryJob
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -52,6 +57,7 @@ from raylite.policies.errors import (
     NotPrimary,
     Unreachable,
 )
+from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
@@ -77,6 +83,7 @@ class Primary(Service):
         self._dispatcher: Dispatcher | None = None
         self._accepts_queries = False
         self._transfers: PrimaryTransfers | None = None
+        self._calls: Calls | None = None
         self._cursors: Cursors | None = None
         self._duties: Duties | None = None
         self.watchers: Watchers | None = None
@@ -390,6 +397,10 @@ class Primary(Service):
                 defer=self.hosting is not None,
             )
         damaged = partial(self._damaged, generation)
+        config = self.settings.config
+        pool = self.hosting.sqlite.functions if self.hosting else FunctionPool(config, 1)
+        self._calls = Calls(CallSite(self.config.database, self.name, self.region, config, pool))
+        indexing = VectorIndexing(database_id, self._file, self._opening, self.hold)
         self._dispatcher = Dispatcher(
             self,
             self.replicator,
@@ -400,7 +411,10 @@ class Primary(Service):
             self.archiving,
             self._cursors,
             damaged,
+            job_factories={Query: QueryJob, Call: self._calls.create_job},
+            after_write=indexing.start_if_due,
         )
+        indexing.start_if_due()
         self._accepts_queries = True
         self._opened_at = boottime()
         self.replicator.replayed()
@@ -469,9 +483,7 @@ class Primary(Service):
     async def _last_upload(self, leader: Leader) -> Members:
         """Answers nobody any more; returns once cold storage has all that was acknowledged, raises `Unreachable`."""
         self._opening.never()
-        self._accepts_queries = False
-        if self._dispatcher is not None:
-            self._dispatcher.stop()
+        self._stop_queries()
         self._restart.start()
         if self.archiving is not None:
             await self.archiving.flush(leader.committed)
@@ -526,8 +538,7 @@ class Primary(Service):
         self._accepts_queries = False
         if self.replicator is not None:
             self.replicator.stop()
-        if self._dispatcher is not None:
-            self._dispatcher.stop()
+        self._stop_queries()
         if self._cursors is not None:
             self._cursors.stop()
         if self.watchers is not None:
@@ -535,6 +546,13 @@ class Primary(Service):
         if self.archiving is not None:
             self.archiving.fence()
         super().fence()
+
+    def _stop_queries(self) -> None:
+        self._accepts_queries = False
+        if self._calls is not None:
+            self._calls.stop()
+        if self._dispatcher is not None:
+            self._dispatcher.stop()
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
@@ -550,6 +568,8 @@ class Primary(Service):
             await self._transfers.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
+        if self._calls is not None and self.hosting is None:
+            await self._calls.site.pool.stop()
         if self._cursors is not None:
             await self._cursors.close()
         file, self._file = self._file, None

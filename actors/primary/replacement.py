@@ -7,21 +7,24 @@ from pathlib import Path
 
 from raylite.actors.features.files.load import opened
 from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.jobs import FileJob
+from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
     Interrupted,
 )
 
 
-class Replacement:
+class Replacement(FileJob):
     """Makes a database what the whole file at `path` holds. undo: afterwards, text of the entry before it.
 
     The file may be removed from here on, while this waits for its turn.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, bookmark: str) -> None:
         """Raises `Unreachable` if the file has gone already."""
         self._source = opened(path)
+        super().__init__(limits.TRANSFER_SECONDS, bookmark)
         self._in_use = threading.Lock()  # never waited for
         self._is_closed = False
         self.undo = ""
@@ -32,7 +35,7 @@ class Replacement:
         if self._in_use.acquire(blocking=False):
             self._source.close()
 
-    def run(self, file: PrimaryFile, _seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
         """The work; raises the refusal, if there is one, or what `Engine.replace` raises. Nothing is changed then."""
         if refusal is not None:
             raise refusal.with_traceback(None)

@@ -1,23 +1,26 @@
-"""A request for the primary's writer, and the interactive transaction that it may belong to."""
+"""The interface between the writer and the work that it runs (docs/internals/architecture.md)."""
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import enum
 import math
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import ClassVar, Protocol
 
+from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import Request
-from raylite.actors.sqlite.authorizer import keeps_compiled
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
-from raylite.policies.features.calls import Call
-from raylite.policies.query import Mode, Query
+from raylite.policies.query import Failure, Mode, Query
 
-FileJob = Callable[[PrimaryFile, float, Error | None], Ran]
-"""Work other than a query, such as an import. It gets the file, the seconds left, and why it may not write, if so."""
+Wake = Callable[[Error | None], None]
+"""Returns the jobs that have stepped aside to the front of the writer's queue, or fails them with the error."""
 
 
 class TransactionState(enum.IntEnum):
@@ -36,7 +39,7 @@ class Transaction:
     Attributes:
         caller: The connection on which the transaction began. The transaction ends when that connection closes.
         first: The first query, as `raylite queries` shows it.
-        request: The newest request.
+        job: The newest step.
         ends_at: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_until: When the transaction times out unless its next query has arrived.
         timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
@@ -44,8 +47,8 @@ class Transaction:
         reason: Why the transaction ended or must end, or "".
     """
 
-    def __init__(self, name: str, caller: Connection | None, first: Query, request: WriteRequest) -> None:
-        self.name, self.caller, self.first, self.request = name, caller, first, request
+    def __init__(self, name: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
+        self.name, self.caller, self.first, self.job = name, caller, first, job
         self.state = TransactionState.BUSY
         self.ends_at = self.idle_until = math.inf
         self.timer: asyncio.TimerHandle | None = None
@@ -53,28 +56,112 @@ class Transaction:
         self.is_small = True
 
 
-_GROUP_MODES: Final = (Mode.RUN, Mode.BATCH)
-
-
-class WriteRequest(Request):
-    """A request that needs the writer's connection.
+class WriteJob(Request):
+    """A request that needs the write connection. Only `run` is called off the event loop.
 
     Attributes:
-        job: Runs instead of the query, if set.
-        is_call: Whether the query is a `Call`. Calls form groups only with each other.
-        may_group: Whether the request may share a SQLite transaction with other requests.
-        gather_until: Until when the request may wait for others to join its group.
+        group_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
+        needs_group: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never called.
+        may_group: Whether the job may share a SQLite transaction with other jobs.
+        gather_until: Until when the job may wait for others to join its group.
+        transaction: The interactive transaction of which the job is a step.
     """
 
-    __slots__ = ("gather_until", "is_call", "job", "may_group", "transaction")
+    __slots__ = ("gather_until", "may_group", "transaction")
 
-    def __init__(self, query: Query, arrived: float, seconds: float, job: FileJob | None = None) -> None:
+    group_kind: ClassVar[str] = "sql"
+    needs_group: ClassVar[bool] = False
+
+    def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
-        self.job, self.gather_until, self.is_call = job, 0.0, type(query) is Call
+        self.may_group, self.gather_until = may_group, 0.0
         self.transaction: Transaction | None = None
-        # A retry runs alone, so that two attempts at one write are never in the same group.
-        self.may_group = (
-            query.mode in _GROUP_MODES
-            and not (query.transaction or query.repeated)
-            and (self.is_call or all(keeps_compiled(one.sql) for one in query.statements))
-        )
+
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+        """Run the job alone, within `seconds`. If there is a `refusal`, the job must fail with it rather than write."""
+        raise NotImplementedError
+
+    def may_run_inline(self, file: PrimaryFile) -> bool:
+        """Return whether `run` is certain to be short, so that it needs no thread. Not called in a host."""
+        return False
+
+    def create_group(
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+    ) -> JobGroup | None:
+        """Return the group that runs `jobs`, of which this job is the first.
+
+        Return None if the group lacks a resource. The jobs then step aside until `wake` is called.
+        """
+        raise NotImplementedError
+
+    def describe_wait(self) -> str:
+        """Return the reason for the error of a job that timed out after it had stepped aside."""
+        raise NotImplementedError
+
+    def add_details(self, failure: Failure, execution: Execution) -> Failure:
+        """Return the response for a job that has run and failed."""
+        return failure
+
+
+JobFactory = Callable[[Query, float, float], WriteJob]
+"""Creates the job for a client's query from its arrival time and its timeout, or raises to reject the query."""
+
+
+class JobGroup(abc.ABC):
+    """Runs jobs in one SQLite transaction, which becomes one log entry. Only `run` is called off the event loop.
+
+    Attributes:
+        finished: The jobs that have a result. The writer requeues all others, so they must have applied nothing.
+        must_run_alone: The requeued jobs that may not join another group.
+        rolled_back_by: The exception that rolled back the whole group, if `run` caught one.
+    """
+
+    def __init__(self, jobs: Sequence[WriteJob]) -> None:
+        self.jobs = jobs
+        self.finished: list[tuple[WriteJob, Ran]] = []
+        self.must_run_alone: list[WriteJob] = []
+        self.rolled_back_by: Exception | None = None
+
+    @abc.abstractmethod
+    def run(self) -> None:
+        """Run and commit the jobs. If this raises an `Error`, their outcomes are unknown."""
+
+    def give_back(self) -> Sequence[WriteJob]:
+        """Remove and return, last first, unstarted jobs that should wait in the queue. Polled during `run`."""
+        return ()
+
+    def interrupt(self) -> None:  # noqa: B027 - optional
+        """Ask `run` to end early, because the writer has stopped."""
+
+    def close(self) -> None:  # noqa: B027 - optional
+        """Release the group's resources, after `run` has ended."""
+
+
+class FileJob(WriteJob):
+    """A job that is not a client's query, such as an import. It runs alone, and its timeout starts at once.
+
+    Args:
+        seconds: The timeout.
+        bookmark: A log entry that the database must have, or "".
+    """
+
+    def __init__(self, seconds: float, bookmark: str = "") -> None:
+        super().__init__(Query("", Mode.MANY, (), bookmark, seconds), boottime(), seconds)
+
+
+class JobRunner(Protocol):
+    """The port through which a feature runs a `FileJob` on a primary.
+
+    `run` and `admitted_once_open` raise `NotPrimary` unless the primary is open and has the database with that id.
+    """
+
+    async def wait(self, seconds: float) -> None:
+        """Wait for up to `seconds` while the primary is opening."""
+
+    async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
+        """Queue a job. Return its result and its bookmark, once everything that it saw is committed."""
+        ...
+
+    def admitted_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
+        """Wait while the primary is opening, then count the block as a query in flight, for which a drain waits."""
+        ...

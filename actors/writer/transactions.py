@@ -9,7 +9,7 @@ import msgspec
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.jobs import Transaction, TransactionState, WriteRequest
+from raylite.actors.writer.jobs import Transaction, TransactionState, WriteJob
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -33,21 +33,21 @@ class Transactions:
         self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
         self._callers: set[Connection] = set()
 
-    def attach(self, request: WriteRequest, caller: Connection | None) -> None:
-        """Make the request its transaction's next step. Raises `TransactionLost` if the step cannot run.
+    def attach(self, job: WriteJob, caller: Connection | None) -> None:
+        """Make the job its transaction's next step. Raises `TransactionLost` if the step cannot run.
 
         A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
         """
-        query = request.query
+        query = job.query
         name = query.transaction.hex()
         transaction = self._open.get(name)
         is_idle = transaction is not None and transaction.state is TransactionState.IDLE
-        last_step = transaction.request.query.step if transaction else 0
+        last_step = transaction.job.query.step if transaction else 0
         if query.mode is Mode.COMMIT:
             if not is_idle or query.step < last_step:
                 return
         elif query.key or query.repeated:  # the step number alone keeps other steps from running twice
-            request.query = msgspec.structs.replace(query, key=b"", repeated=False)
+            job.query = msgspec.structs.replace(query, key=b"", repeated=False)
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
                 self._abort(transaction, _ROLLED_BACK)
@@ -57,14 +57,14 @@ class Transactions:
         if transaction is None:
             if query.step or name in self._ended:
                 raise self.lost(query)
-            request.transaction = self._begin(name, request, caller)
+            job.transaction = self._begin(name, job, caller)
             return
         if not is_idle or (query.step <= last_step and query.mode is not Mode.COMMIT):
             raise TransactionLost(
                 self._name, "the primary received a query of this transaction twice or out of order"
             )
-        transaction.state, transaction.request = TransactionState.BUSY, request
-        request.transaction = transaction
+        transaction.state, transaction.job = TransactionState.BUSY, job
+        job.transaction = transaction
 
     def step_ended(self, transaction: Transaction, error: Error | None) -> None:
         """Wait for the client's next query, or close the transaction if its last step ended it."""
@@ -113,11 +113,11 @@ class Transactions:
         for transaction in [*self._open.values()]:
             self._abort(transaction, "the primary stopped")
 
-    def _begin(self, name: str, request: WriteRequest, caller: Connection | None) -> Transaction:
-        statements = request.query.statements
+    def _begin(self, name: str, job: WriteJob, caller: Connection | None) -> Transaction:
+        statements = job.query.statements
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
-        first = msgspec.structs.replace(request.query, statements=(Statement(sql),))
-        transaction = self._open[name] = Transaction(name, caller, first, request)
+        first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
+        transaction = self._open[name] = Transaction(name, caller, first, job)
         self._idleness.add(1)
         if caller is not None and caller not in self._callers:
             self._callers.add(caller)

@@ -1,26 +1,86 @@
-"""Decides whether a primary may run a function, and builds the response to a call that failed."""
+"""Turns calls into write jobs, if the primary may run their functions."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.features.calls.pool import FunctionProcess
+from raylite.actors.features.calls.run import CallSite
 from raylite.actors.sqlite.execution import Execution
+from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
+from raylite.actors.writer.queries import QueryJob
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
 from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
-def admitted(call: Call, config: Config) -> Query:
-    """Return the query to run for a call, or raise if this primary must not run the function."""
-    error = _refusal(call, config)
-    if error is None:
-        return call
-    if not call.repeated or call.only_reads:
-        raise error
-    # A primary with other settings may have committed an earlier attempt, so "nothing was applied" could be false.
-    return Query(
-        call.database, Mode.SETTLE, (Statement(""),), "", call.seconds, primary=True, key=call.key, since=call.since,
-        repeated=True,
-    )  # fmt: skip
+class Calls:
+    """The calls of one primary. All methods belong to the event loop."""
+
+    def __init__(self, site: CallSite) -> None:
+        self.site = site
+        self._wake: Wake | None = None
+
+    def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
+        """Return the job for a call, or raise if this primary must not run the function."""
+        assert isinstance(call, Call), "the primary registers this factory for calls"
+        error = _refusal(call, self.site.config)
+        if error is None:
+            return CallJob(self, call, arrived, seconds)
+        if not call.repeated or call.only_reads:
+            raise error
+        # A primary with other settings may have committed an earlier attempt, so "nothing was applied" could be false.
+        key_check = Query(
+            call.database, Mode.SETTLE, (Statement(""),), "", call.seconds, primary=True, key=call.key,
+            since=call.since, repeated=True,
+        )  # fmt: skip
+        return QueryJob(key_check, arrived, seconds)
+
+    def take_process(self, wake: Wake) -> FunctionProcess | None:
+        """Return a free process. If there is none, return None and call `wake` later."""
+        self._wake = wake
+        return self.site.pool.take(wake)
+
+    def stop(self) -> None:
+        """Stop waiting for a process, and pass on one that was reserved for this database."""
+        if self._wake is not None:
+            self.site.pool.withdraw(self._wake)
+
+
+class CallJob(WriteJob):
+    """A call in the writer's queue. It steps aside until a process is ready for its function."""
+
+    __slots__ = ("_calls",)
+
+    group_kind = "calls"
+    needs_group = True
+
+    def __init__(self, calls: Calls, call: Call, arrived: float, seconds: float) -> None:
+        # A retry runs alone, so that two attempts at one call are never in the same group.
+        super().__init__(call, arrived, seconds, may_group=not call.repeated)
+        self._calls = calls
+
+    def create_group(
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+    ) -> JobGroup | None:
+        """Return the group that runs the calls, or None if no process is free."""
+        process = self._calls.take_process(wake)
+        return None if process is None else CallGroup(jobs, self._calls.site, file, process, refusal)
+
+    def describe_wait(self) -> str:
+        """Return the reason for the error of a call that got no process in time."""
+        database = self._calls.site.database
+        return f"the call on database {database!r} timed out waiting for a process to run its function"
+
+    def add_details(self, failure: Failure, execution: Execution) -> Failure:
+        """Add the function's exception and output to the failure."""
+        if not execution.results:
+            return failure
+        returned = Returned.from_rows(execution.results[0])
+        return CallFailure(failure.error, failure.fields, failure.bookmark, returned)
 
 
 def _refusal(call: Call, config: Config) -> Error | None:
@@ -39,12 +99,3 @@ def _refusal(call: Call, config: Config) -> Error | None:
             advice,
         )
     return None
-
-
-def with_output(failure: Failure, execution: Execution) -> Failure:
-    """Add the function's exception and output to the failure of a call."""
-    if not execution.results:
-        return failure
-    return CallFailure(
-        failure.error, failure.fields, failure.bookmark, Returned.from_rows(execution.results[0])
-    )

@@ -7,20 +7,18 @@ is made the database's thread does nothing else: writes wait, and reads use othe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Coroutine
 from contextlib import ExitStack
 
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.files.transfers import Exports, Taken, Transfers
 from raylite.actors.platform import threads
 from raylite.actors.platform.stop import Stop
-from raylite.actors.primary.opening import Opening
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.jobs import FileJob
+from raylite.actors.writer.jobs import FileJob, JobRunner
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.features.transfer import (
     CloseTransfer,
@@ -93,11 +91,23 @@ class Import:
             await self.over.wait()
 
 
+class ImportJob(FileJob):
+    """Applies a whole file in one transaction."""
+
+    def __init__(self, load: Load, seconds: float) -> None:
+        super().__init__(seconds)
+        self._load = load
+
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+        """Apply the file. After an error, the database is unchanged."""
+        return file.load(self._load, seconds, refusal)
+
+
 class Imports:
     """The imports of one primary. A draining primary neither opens nor starts one."""
 
-    def __init__(self, owner: str, region: str, spool: Spool, opening: Opening) -> None:
-        self._owner, self._region, self._spool, self._opening = owner, region, spool, opening
+    def __init__(self, owner: str, region: str, spool: Spool, runner: JobRunner) -> None:
+        self._owner, self._region, self._spool, self._runner = owner, region, spool, runner
         self._transfers: Transfers[Import] = Transfers(owner)
         self.any_open = self._transfers.any_open
 
@@ -144,7 +154,7 @@ class Imports:
             )
         self._transfers.reserve()
         try:
-            async with self._opening.admitted_once_open(request.database):
+            async with self._runner.admitted_once_open(request.database):
                 file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
         except BaseException:  # a cancellation, too; it goes on
             self._transfers.release()
@@ -158,7 +168,7 @@ class Imports:
         left.add_done_callback(lambda _: held.stop.cancel())  # then nobody waits for it, and others do
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._opening.admitted_once_open(held.database):
+            async with self._runner.admitted_once_open(held.database):
                 await held.compare(request.digest)
             bookmark = await self._apply(held.database, held.load, held.stop.seconds_left)
         finally:
@@ -172,11 +182,7 @@ class Imports:
 
     async def _apply(self, database: str, load: Load, seconds: float) -> str:
         """Apply a whole file. Return its bookmark or raise its error, once all that it saw has a quorum."""
-
-        def job(file: PrimaryFile, left: float, refusal: Error | None) -> Ran:
-            return file.load(load, left, refusal)
-
-        ran, mark = await self._opening.run(database, "", seconds, job)
+        ran, mark = await self._runner.run(database, ImportJob(load, seconds))
         if ran.execution.error is not None:
             raise ran.execution.error
         return str(mark)
@@ -195,20 +201,16 @@ async def _watched(held: Import) -> Watched:
     return Watched(held.load.done)
 
 
-Run = Callable[[str, str, float, FileJob], Awaitable[tuple[Ran, Bookmark]]]
-"""Runs a job for a database and a bookmark within these seconds: what it did, and its bookmark, once confirmed."""
-
-
 class PrimaryTransfers:
     """Exports and imports of one primary: what they do to its copy goes the way of queries, gate and all.
 
     name, region: the primary's.
     """
 
-    def __init__(self, name: str, region: str, spool: Spool, opening: Opening) -> None:
-        self._name, self._run = name, opening.run_once_open
+    def __init__(self, name: str, region: str, spool: Spool, runner: JobRunner) -> None:
+        self._name, self._runner = name, runner
         self._exports = Exports(name, spool, self._snapshot)
-        self._imports = Imports(name, region, spool, opening)
+        self._imports = Imports(name, region, spool, runner)
 
     def answer(
         self, request: TransferRequest, connection: Connection | None
@@ -230,20 +232,30 @@ class PrimaryTransfers:
         await self._imports.stop()
 
     async def _snapshot(self, request: OpenExport) -> Taken:
-        return await take(self._run, request.database, request.bookmark)
+        await self._runner.wait(limits.TRANSFER_CALL_SECONDS)
+        return await take_snapshot(self._runner, request.database, request.bookmark)
 
 
-async def take(run: Run, database: str, bookmark: str) -> Taken:
-    """The state of a primary's copy, once it is confirmed; whoever asked closes the snapshot."""
-    with ExitStack() as stack:
-        taken: list[Taken] = []
+class _SnapshotJob(FileJob):
+    """Opens a snapshot between two writes, and has `cleanup` close it."""
 
-        def job(file: PrimaryFile, _seconds: float, _refusal: Error | None) -> Ran:
-            snapshot, ran = file.snapshot()
-            stack.callback(snapshot.close)
-            taken.append(Taken(snapshot, ran.mark))
-            return ran
+    taken: Taken
 
-        await run(database, bookmark, limits.TRANSFER_CALL_SECONDS, job)
-        stack.pop_all()
-    return taken[0]
+    def __init__(self, bookmark: str, cleanup: ExitStack) -> None:
+        super().__init__(limits.TRANSFER_CALL_SECONDS, bookmark)
+        self._cleanup = cleanup
+
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+        snapshot, ran = file.snapshot()
+        self._cleanup.callback(snapshot.close)
+        self.taken = Taken(snapshot, ran.mark)
+        return ran
+
+
+async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> Taken:
+    """Return a snapshot of the primary's file, once its state is committed. The caller closes the snapshot."""
+    with ExitStack() as cleanup:
+        job = _SnapshotJob(bookmark, cleanup)
+        await runner.run(database_id, job)
+        cleanup.pop_all()
+    return job.taken

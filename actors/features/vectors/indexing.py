@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final
 
 from raylite.actors.platform import machine
+from raylite.actors.service.service import Hold
 from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.jobs import FileJob
+from raylite.actors.writer.jobs import FileJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 
 _RETRY: Final = Backoff(0.05, 60.0)
@@ -19,16 +18,24 @@ _ATTEMPTS: Final = 14
 """About three minutes. Each attempt resets the idle timer, so endless retries would prevent hibernation."""
 
 
+class IndexStep(FileJob):
+    """One step of the vector indexer, in its own transaction."""
+
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+        """Run the step."""
+        return file.index_vectors(seconds, refusal)
+
+
 class VectorIndexing:
     """Queues one step at a time like any other write, so that clients' writes run between the steps."""
 
-    def __init__(
-        self,
-        file: PrimaryFile,
-        run: Callable[[str, float, FileJob], Awaitable[tuple[Ran, Bookmark]]],
-        hold: Callable[[Coroutine[object, object, None]], object],
-    ) -> None:
-        self._vectors, self._run, self._hold = file.engine.vectors, run, hold
+    def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, hold: Hold) -> None:
+        self._database_id, self._vectors, self._runner, self._hold = (
+            database_id,
+            file.engine.vectors,
+            runner,
+            hold,
+        )
         self._is_running = False
 
     def start_if_due(self) -> None:
@@ -52,7 +59,7 @@ class VectorIndexing:
     async def _step(self) -> bool:
         """Return whether the step succeeded. Searches are correct either way, because they read unindexed rows."""
         try:
-            ran, _ = await self._run("", limits.TRANSFER_SECONDS, PrimaryFile.index_vectors)
+            ran, _ = await self._runner.run(self._database_id, IndexStep(limits.TRANSFER_SECONDS))
         except Error:
             return False
         return ran.execution.error is None

@@ -48,7 +48,7 @@ from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.jobs import WriteRequest
+from raylite.actors.writer.jobs import WriteJob
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -184,7 +184,7 @@ def _goes_on_after_a_lost_commit(patch: Patch) -> None:
 def _lets_others_in(patch: Patch) -> None:
     submit = Writer.submit
 
-    def overtake(self: Writer, request: WriteRequest) -> None:
+    def overtake(self: Writer, request: WriteJob) -> None:
         if self.holder is None:
             submit(self, request)
         else:

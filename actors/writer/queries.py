@@ -1,0 +1,79 @@
+"""The write jobs that run a client's SQL, alone or in a group commit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raylite.actors.sqlite.authorizer import keeps_compiled
+from raylite.actors.sqlite.execution import Apart
+from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.query import Mode, Query
+
+_GROUP_MODES: Final = (Mode.RUN, Mode.BATCH)
+
+
+class QueryJob(WriteJob):
+    """A query that may write, a step of an interactive transaction, or a check of an idempotency key."""
+
+    __slots__ = ("_learns_plan",)
+
+    def __init__(self, query: Query, arrived: float, seconds: float) -> None:
+        # A retry runs alone, so that two attempts at one write are never in the same group.
+        may_group = (
+            query.mode in _GROUP_MODES
+            and not (query.transaction or query.repeated)
+            and all(keeps_compiled(one.sql) for one in query.statements)
+        )
+        super().__init__(query, arrived, seconds, may_group)
+        self._learns_plan = False
+
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+        """Run the query, or check its idempotency key."""
+        query = self.query
+        if query.mode is Mode.SETTLE:
+            return file.settle(query)
+        ran = file.run(query, seconds, refusal, self.cursor)
+        if self._learns_plan and ran.execution.error is None:
+            file.engine.learn_plan(query)
+        return ran
+
+    def may_run_inline(self, file: PrimaryFile) -> bool:
+        """Return whether the query is a point statement, or the commit of a few point statements."""
+        query, transaction = self.query, self.transaction
+        if transaction is not None and query.mode is Mode.COMMIT:
+            return transaction.is_small
+        is_point = file.engine.is_point_query(query)
+        self._learns_plan = not is_point
+        if transaction is not None and not (is_point and query.step < limits.GROUP_COMMIT_QUERIES):
+            transaction.is_small = False
+        return is_point
+
+    def create_group(
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+    ) -> JobGroup:
+        """Return the group commit of the queries."""
+        return QueryGroup(jobs, file)
+
+
+class QueryGroup(JobGroup):
+    """A group commit. If a query fails or is slow, it next runs alone, and the others regroup around it."""
+
+    def __init__(self, jobs: Sequence[WriteJob], file: PrimaryFile) -> None:
+        super().__init__(jobs)
+        self._file = file
+
+    def run(self) -> None:
+        """Commit all queries or none."""
+        try:
+            results = self._file.commit_group([job.query for job in self.jobs], limits.SLOW_SECONDS)
+        except Apart as error:
+            self.rolled_back_by = error
+            self.must_run_alone = [
+                job for job in self.jobs if error.query is None or error.query is job.query
+            ]
+        else:
+            self.finished = [*zip(self.jobs, results, strict=True)]
