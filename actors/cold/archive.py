@@ -26,9 +26,7 @@ from raylite.policies.limits import COLD_LOG_LEAST_BYTES, COLD_LOG_SEGMENTS
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """A complete log entry to which a database can be restored, with its timestamp in microseconds since
-    1970.
-    """
+    """A complete log entry to which a database can be restored, with its timestamp in microseconds since 1970."""
 
     bookmark: Bookmark
     time_us: int
@@ -111,8 +109,7 @@ class Archive:
         return self.append(after, chunks).name
 
     def append(self, after: Bookmark, chunks: Sequence[bytes]) -> Contents:
-        """Upload the committed log chunks that follow `after` as one segment, read it back, and return its
-        index.
+        """Upload the committed log chunks that follow `after` as one segment, read it back, and return its index.
 
         `after` must already be archived. A corrupt object with the segment's name is replaced. Raises the
         store's errors, and `Corrupt` if the log chunks do not follow `after`.
@@ -127,8 +124,7 @@ class Archive:
             return self.reader.verified(segment.name)
 
     def snapshot(self, source: PageSource, run: Run, damaged: Collection[str] = ()) -> Manifest:
-        """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of
-        reused.
+        """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of reused.
 
         Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is
         ahead of the log would leave a gap before it.
@@ -213,9 +209,7 @@ class Archive:
         return found
 
     def _best(self, damaged: dict[str, str]) -> Held | None:
-        """Return the archive's state from the snapshot whose log extends furthest, normally the newest
-        snapshot.
-        """
+        """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""
         best: Held | None = None
         problems = dict(damaged)
         reach = (0, 0, False)

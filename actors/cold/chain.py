@@ -111,9 +111,7 @@ class Segments:
         return sorted(found, key=lambda one: one[1])
 
     def _around(self, position: Bookmark) -> Iterable[SegmentName]:
-        """Yield the segments that start at or before `position` and end at or after it: two, unless some
-        overlap.
-        """
+        """Yield the segments that start at or before `position` and end at or after it: two, unless some overlap."""
         here = (position.epoch, position.sequence)
         at = bisect_right(self._starts, here) - 1
         while at >= 0 and self._farthest[at] >= here:

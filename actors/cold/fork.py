@@ -33,8 +33,7 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 
 
 def fork_base(fork_id: str, parent: Bookmark) -> Bookmark:
-    """Return the position after which a fork's log starts: epoch 0, sequence 1, and a digest of the parent's
-    bookmark.
+    """Return the position after which a fork's log starts: epoch 0, sequence 1, and a digest of the parent's bookmark.
 
     It differs from the origin, so that a file that was built from the empty database is never mistaken for
     the fork's.

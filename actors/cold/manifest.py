@@ -67,8 +67,7 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
-    """A range of an ancestor's log in a fork's manifest, from the complete entry `after` to the complete
-    entry `last`.
+    """A range of an ancestor's log in a fork's manifest, from the complete entry `after` to the complete entry `last`.
 
     `segments` names the consecutive, possibly overlapping, log segments that hold it. `size` is their total
     in bytes.
@@ -166,8 +165,7 @@ def read_manifest(store: Store, name: SnapshotName) -> Manifest:
 
 
 def write_manifest(store: Store, manifest: Manifest) -> Manifest:
-    """Write a manifest and return the stored one, which is an earlier manifest if that position already had
-    one.
+    """Write a manifest and return the stored one, which is an earlier manifest if that position already had one.
 
     Every object that it lists must have been read back. Raises `Corrupt` if the stored manifest is corrupt.
     """

@@ -1,5 +1,4 @@
-"""The marker object, which records the system that owns a store. The first node writes it, and every node
-checks it.
+"""The marker object, which records the system that owns a store. The first node writes it, and every node checks it.
 
 A folder that only one node sees is not cold storage, and the mount point of an unmounted disk is not an empty
 archive. A node therefore uses a store only if it finds its own system's marker there. A system that is
@@ -47,8 +46,7 @@ class _Newest(msgspec.Struct, frozen=True):
 
 
 def claim(store: Store, marker: Marker) -> None:
-    """Make this system the owner of a store that has none. A system does this once, when cold storage is
-    enabled.
+    """Make this system the owner of a store that has none. A system does this once, when cold storage is enabled.
 
     Raises `ForeignDirectory` if another system owns the store, and the store's errors.
     """

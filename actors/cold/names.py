@@ -1,5 +1,4 @@
-"""The names of objects in cold storage, which sort in log order. See docs/internals/formats.md for the
-layout.
+"""The names of objects in cold storage, which sort in log order. See docs/internals/formats.md for the layout.
 
 A name only claims what an object holds. Readers check the object's content against its name.
 """
@@ -93,9 +92,7 @@ def noted(name: str) -> float:
 
 
 def from_sequence(position: Bookmark) -> str:
-    """Return a string that sorts just before the names of all objects that end at or after the position's
-    entry.
-    """
+    """Return a string that sorts just before the names of all objects that end at or after the position's entry."""
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
 
@@ -165,9 +162,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
 
 
 class ChunkName(msgspec.Struct, frozen=True):
-    """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and the digest of the
-    pages.
-    """
+    """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and the digest of the pages."""
 
     database_id: str
     run: str

@@ -1,5 +1,4 @@
-"""A `Store` on S3, Google Cloud Storage or Azure, through `obstore` and the provider's usual environment
-variables.
+"""A `Store` on S3, Google Cloud Storage or Azure, through `obstore` and the provider's usual environment variables.
 
 Every call returns by its deadline, even if the underlying request hangs, as it can on a network file system.
 """
@@ -214,8 +213,7 @@ def translated(address: str, error: Exception) -> Error:
 
 @functools.lru_cache(maxsize=16)
 def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
-    """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a
-    request.
+    """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a request.
 
     Credentials, regions and endpoints come from the environment, and for S3 also from the AWS profile. Raises
     `ParameterError` if the address or the environment is incomplete. A process shares one client and its

@@ -1,6 +1,4 @@
-"""Past states of databases, restored from cold storage: a node's cache for time travel, and the restore
-check.
-"""
+"""Past states of databases, restored from cold storage: a node's cache for time travel, and the restore check."""
 
 from __future__ import annotations
 
@@ -84,8 +82,7 @@ class Past:
             self._files.unlink(path)
 
     def _evict(self, kept: Path, limit: int, idle_seconds: float = 0.0) -> bool:
-        """Remove abandoned partial files, and the least recently used files until the cache fits in `limit`
-        bytes.
+        """Remove abandoned partial files, and the least recently used files until the cache fits in `limit` bytes.
 
         `kept` and the files that were requested within `idle_seconds` stay. Returns whether a cached file was
         removed.

@@ -14,8 +14,7 @@ from raylite.policies.system import Settings
 
 
 async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
-    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold
-    storage.
+    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold storage.
 
     The file is only a cache: the primary that finds it checks it against the followers' log.
 

@@ -115,8 +115,7 @@ class Rescue:
 
 
 def rebuilt_of(archive: Archive) -> Rebuilt:
-    """Return a record of how far the archive can recover its database, which is the origin if the archive is
-    empty.
+    """Return a record of how far the archive can recover its database, which is the origin if the archive is empty.
 
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """

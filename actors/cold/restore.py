@@ -170,9 +170,7 @@ class _Writing:
         self._members = chunk.members or self._members
 
     def _check(self) -> None:
-        """Raise `Corrupt` unless the restore ended at its goal, and the file has a SQLite header and the
-        right size.
-        """
+        """Raise `Corrupt` unless the restore ended at its goal, and the file has a SQLite header and the right size."""
         goal = self._plan.goal
         if self._position.digest != goal.digest:
             raise Corrupt(

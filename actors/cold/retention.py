@@ -112,9 +112,7 @@ class Retention:
         return None
 
     def _has_below(self, base: Manifest) -> bool:
-        """Return whether any object precedes `base`, which must then be verified before that object is
-        deleted.
-        """
+        """Return whether any object precedes `base`, which must then be verified before that object is deleted."""
         return any(_is_below(name, base.reach) for name, _ in self._archive.snapshots()) or any(
             _is_below(name, base.reach) for name, _ in self._archive.segments()
         )
@@ -145,9 +143,7 @@ class Retention:
         return len(unneeded)
 
     def _old_segments(self, base: Manifest | None, horizon: float) -> list[Object]:
-        """Return the expired segments that precede all snapshots, including a recent snapshot of an old
-        entry.
-        """
+        """Return the expired segments that precede all snapshots, including a recent snapshot of an old entry."""
         if base is None:
             return []
         floor = min(base.reach, *(name.reach for name, _ in self._archive.snapshots()))
@@ -264,8 +260,7 @@ def remove(store: Store, database_id: str, now: float) -> bool:
 
 
 def strays(store: Store, known: Collection[str], now: float) -> set[str]:
-    """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still
-    starting.
+    """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still starting.
 
     An old pin is deleted if its fork has no objects.
     """

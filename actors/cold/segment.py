@@ -1,5 +1,4 @@
-"""The format of a log segment: one object that holds committed log chunks, byte for byte as followers store
-them.
+"""The format of a log segment: one object that holds committed log chunks, byte for byte as followers store them.
 
 A segment is an envelope with the index, zstd frames of several log chunks each, and a checksum of all that.
 The index gives each log chunk's position and location, so a reader can start anywhere. The running digest
@@ -148,8 +147,7 @@ def decode_contents(data: bytes, where: str) -> tuple[Contents, int]:
 def chunks_of(
     contents: Contents, first: int, end: int, frames: Sequence[bytes], where: str
 ) -> Iterator[bytes]:
-    """Yield a segment's log chunks from index `first` up to but excluding `end`, verified by the running
-    digest.
+    """Yield a segment's log chunks from index `first` up to but excluding `end`, verified by the running digest.
 
     `frames` starts with the zstd frame that holds the first of them. Raises `Corrupt` for any corruption.
     """

@@ -19,9 +19,7 @@ _REMEMBERED: Final = 16
 
 
 class _Known(msgspec.Struct, frozen=True):
-    """A cached segment: its index, the offset of its first zstd frame, and its first bytes (all, if it is
-    small).
-    """
+    """A cached segment: its index, the offset of its first zstd frame, and its first bytes (all, if it is small)."""
 
     contents: Contents
     first: int

@@ -49,8 +49,7 @@ class Store(Protocol):
         ...
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """Return `size` bytes from offset `first`, or fewer at the object's end. Return None if it is
-        missing.
+        """Return `size` bytes from offset `first`, or fewer at the object's end. Return None if it is missing.
 
         Without `size`, read to the end.
         """

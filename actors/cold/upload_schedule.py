@@ -53,8 +53,7 @@ class Cut(msgspec.Struct, frozen=True):
 
 
 class Uploading:
-    """The state machine that schedules one database's uploads, one attempt at a time. `now` is monotonic
-    seconds.
+    """The state machine that schedules one database's uploads, one attempt at a time. `now` is monotonic seconds.
 
     `archived` is the newest complete entry that is known to be in cold storage, or None before the first
     inspection. It moves backwards only if cold storage turns out to have lost data.
@@ -83,9 +82,7 @@ class Uploading:
         self._oldest = now if self._oldest is None else self._oldest
 
     def hurry(self, position: Bookmark) -> None:
-        """Make the upload of the log up to the committed entry `position` due at once, as a fork or a stop
-        needs.
-        """
+        """Make the upload of the log up to the committed entry `position` due at once, as a fork or a stop needs."""
         if not self.covers(position):
             self._hurry = position
 
@@ -121,8 +118,7 @@ class Uploading:
         return Cut(self._end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
 
     def found(self, held: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
-        """Record that the log is archived up to the complete entry `archived`, and up to `end` within the
-        next entry.
+        """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
 
         `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
         waiting, the count of failures is kept, because a store that can be listed may still reject every

@@ -31,8 +31,7 @@ class Source(Protocol):
     """The committed log of a database, from which the uploader reads entries until they are archived."""
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
-        """Return up to about `limit` bytes of the log chunks that follow `after`, or an empty list at the
-        end.
+        """Return up to about `limit` bytes of the log chunks that follow `after`, or an empty list at the end.
 
         Only committed log chunks are returned. Raises `Corrupt` if `after` is not in this log.
         """
@@ -84,8 +83,7 @@ class Watcher(Protocol):
 
 
 class Uploader:
-    """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry,
-    in order.
+    """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry, in order.
 
     Attributes:
         gap: Set once the source has lacked the continuation of the archived log several times in a row. One
@@ -230,8 +228,7 @@ class Uploader:
             self.watcher.inspected(found)
 
     def _find(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
-        """Return the last complete archived entry and the archived log's end, which may be inside a large
-        entry.
+        """Return the last complete archived entry and the archived log's end, which may be inside a large entry.
 
         An empty archive is bootstrapped first.
         """
@@ -278,8 +275,7 @@ class Uploader:
         return chunks, self._archive.append(after, chunks)
 
     async def _chunks(self, todo: Cut) -> tuple[list[bytes], bool]:
-        """Return the log chunks for one segment, and whether they include all that was committed at the
-        start.
+        """Return the log chunks for one segment, and whether they include all that was committed at the start.
 
         Reading stops there, because writes may never pause, and the chunks already read would wait meanwhile.
         """
@@ -303,8 +299,7 @@ class Uploader:
 
 
 def until_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
-    """Return the leading log chunks whose timestamps do not decrease, because timestamps in a segment never
-    do.
+    """Return the leading log chunks whose timestamps do not decrease, because timestamps in a segment never do.
 
     If the first chunk is older than `last_us`, the last archived timestamp, return only that chunk's entry.
     The segment's name then shows that the clock was set back.

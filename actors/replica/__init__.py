@@ -1,1 +1,1 @@
-"""The process that shows one copy of a database."""
+"""Read replicas: apply the primary's log to a local SQLite file, and serve reads from it."""

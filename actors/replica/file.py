@@ -1,14 +1,16 @@
-"""A replica's copy: a plain SQLite database in WAL mode that SQLite itself reads, written as SQLite writes.
+"""A replica's database file: a plain SQLite database in WAL mode, to which log entries are written as SQLite would.
 
-Entries go into `-wal` and the WAL-index as soon as they arrive. To SQLite they are a transaction that is not committed
-yet, so no reader sees them; when they are confirmed, the WAL-index header is published and they are.
+Entries go into `-wal` and the WAL-index as soon as they arrive. To SQLite they are an uncommitted
+transaction, so no reader sees them. Once a quorum has committed them, publishing the WAL-index header makes
+them visible.
 
-A guard connection holds SQLite's write lock all the while. Without it a reader that meets the header between the stores
-of its two copies would take the lock, recover, and wipe from the index whatever waits beyond.
+A guard connection holds SQLite's write lock throughout. Without it, a reader that found the header's two
+copies unequal during an update would take the lock, run WAL recovery, and erase the pending entries from the
+index.
 
-While a checkpoint runs the guard is down and nothing is published, so no reader meets a torn header. Entries that wait
-beyond the header are copied to a file without a name first, and put into the new WAL after it: memory stays bounded by
-one piece.
+During a checkpoint the guard releases the lock and nothing is published, so no reader finds a torn header.
+Pending entries are first copied to a nameless file, and afterwards into the new WAL. Memory holds only one
+log chunk at a time.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ _RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
 
 class Held(msgspec.Struct, frozen=True):
-    """A piece beyond what is published. end: where its frames end; written: None if it has no pages."""
+    """A log chunk that is in the WAL but not yet visible. `frames` is None if it has no pages."""
 
     position: Bookmark
     last: bool
@@ -52,22 +54,29 @@ class Held(msgspec.Struct, frozen=True):
 
 
 class ReplicaFile:
-    """One copy, written by one thread. Readers are other connections, read-only, in this and other processes.
+    """A replica's SQLite file, which one thread writes. Read-only connections in any process can read it.
 
-    `_held_from`: bytes of the WAL when they first kept a checkpoint from its end; None if the last one came there.
+    These invariants hold: readers see exactly the log up to `published`, which is committed. `_pending`
+    continues from there, chunk by chunk. The database file never holds an uncommitted page.
 
-    Invariants: readers see exactly what `published` names, which is confirmed; `_held` follows it, piece by piece;
-    the database file never holds anything that is not confirmed.
-    `StorageFull` leaves all as it was, except where a checkpoint lost what waits; after that, as after `Corrupt`, every
-    call raises `Corrupt`. Readers are not concerned.
+    `StorageFull` changes nothing, unless a checkpoint lost the pending chunks. After that, as after
+    `Corrupt`, every call raises `Corrupt`. Readers are not affected.
+
+    Attributes:
+        max_visible: The newest entry that a reader may have seen. It rises before `published` does.
+        goal: The entry up to which an earlier process may have partly written the file, or None once it is
+            reached.
+        _blocked_at_bytes: The WAL's size when readers first blocked a checkpoint, or None if the last one
+            completed.
     """
 
     def __init__(
         self, generation: Generation, medium: Medium | None = None, *, catches_up: bool = False
     ) -> None:
-        """Opens the generation's file. Raises `Corrupt` if SQLite cannot, `StorageFull`.
+        """Open the generation's file. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
 
-        catches_up: nobody is to read it before `must_show` says what it lacks, and it has that.
+        With `catches_up`, the file serves no reads until it has reached the position given to
+        `set_catch_up_target`.
         """
         self._generation = generation
         self.database = generation.database
@@ -88,7 +97,7 @@ class ReplicaFile:
             self._wal = WalAppender(_beside(self.database, "wal"), self._index, medium)
         except (
             BaseException
-        ):  # who keeps the error keeps this, and with it the lock that the next attempt needs
+        ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
             self._guard.close()
             raise
         self._marks.may_be_seen(self.mark)
@@ -97,43 +106,44 @@ class ReplicaFile:
 
     @classmethod
     def open(cls, directory: Directory, database_id: str) -> ReplicaFile:
-        """The copy in this directory in a new generation, at `record.certain`: empty if nothing vouches for it."""
+        """Open the directory's file in a new generation, at `record.certain`. It is empty without a valid record."""
         return cls(Generation.begin(directory, database_id))
 
     @property
     def record(self) -> Record:
-        """What the database file holds by itself."""
+        """The record of the entries that the database file holds without its WAL."""
         return self._generation.record
 
     @property
     def ready(self) -> bool:
-        """Whether readers may use the copy: not before what an earlier process left half done is whole again."""
+        """Whether every entry that an earlier process partly wrote into the file has been completed."""
         return self.goal is None
 
     @property
     def serves(self) -> bool:
-        """Whether readers may begin now."""
+        """Whether reads may start: the file is consistent and has caught up."""
         return self.goal is None and not self._catches_up
 
     def must_show(self, position: Bookmark) -> None:
-        """The newest confirmed entry when the primary began to send. Any thread may call it."""
+        """Record the primary's commit index at the start of its stream, which a new file must reach. Thread-safe."""
         self._needed = position
 
     @property
     def tail(self) -> Bookmark:
-        """Where what was appended ends."""
+        """The position of the last appended log chunk."""
         return self._held[-1].position if self._held else self.published
 
     @property
     def wal_bytes(self) -> int:
-        """Bytes of the WAL in use, published or not."""
+        """The size of the WAL, including entries that are not yet visible."""
         return self._wal.size
 
     def append(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
-        """Puts pieces behind the tail; readers see nothing of them. An entry may come in many calls.
+        """Append log chunks to the WAL, invisibly to readers. An entry can arrive over several calls.
 
-        chunks: what `encoded` are, each known to follow the one before. Raises `Corrupt` if one cannot be applied,
-        `StorageFull`; the pieces before it were taken.
+        `chunks` describes `encoded`, and the caller has checked that they are consecutive. Raises
+        `StorageFull`, or `Corrupt` if a chunk cannot be applied. The chunks before the failed one stay
+        appended.
         """
         self._check()
         for chunk, one in zip(chunks, encoded, strict=True):
@@ -144,10 +154,10 @@ class ReplicaFile:
             self._put(chunk.position, header, pages)
 
     def publish(self, position: Bookmark) -> None:
-        """Shows all up to this entry, whole: every snapshot taken from now on has it. It must be confirmed.
+        """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
 
-        `mark` is raised before. Until the goal of an earlier process is passed, this only notes the place. Raises
-        `Corrupt` if the entry is not held, or the goal is not in this log.
+        `max_visible` is raised first. Until the file has passed `goal`, this only records the position.
+        Raises `Corrupt` if the entry is not pending, or `goal` is not in this log.
         """
         self._check()
         count = self._count_to(position)
@@ -165,7 +175,7 @@ class ReplicaFile:
                 self._marks.is_shown(position)
 
     def cut(self, position: Bookmark) -> None:
-        """Takes back all that was appended behind this place; raises `Corrupt` if that was published already."""
+        """Discard the log chunks after `position`. Raise `Corrupt` if any of them has been published."""
         self._check()
         count = self._count_to(position)
         if count < self._hidden:
@@ -175,16 +185,17 @@ class ReplicaFile:
             del self._held[count:]
 
     def take_back(self) -> Bookmark:
-        """Forgets what no reader sees, and returns what they see; what is confirmed comes again."""
+        """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.ready:
             self._hidden, self.mark = 0, self.published
         self.cut(self.published)
         return self.published
 
     def checkpoint(self) -> bool:
-        """Copies what is published into the database file; whether the WAL is empty of it after that.
+        """Copy the published entries into the database file. Return whether the WAL no longer holds any of them.
 
-        Waits up to `limits.CHECKPOINT_WAIT_SECONDS` for readers whose snapshots need the WAL. Raises `StorageFull`.
+        Waits up to `limits.CHECKPOINT_WAIT_SECONDS` for readers whose snapshots need the WAL. Raises
+        `StorageFull`.
         """
         self._check()
         if not self.ready:
@@ -207,7 +218,9 @@ class ReplicaFile:
             return self._take_up(spare)
 
     def checkpoint_if_due(self) -> None:
-        """`checkpoint` if the WAL has grown enough since the last one, or since readers kept it from its end."""
+        """Checkpoint if the WAL has grown enough since the last checkpoint, or since readers blocked the last
+        attempt.
+        """
         if self.wal_bytes >= self._due_bytes:
             done = self.checkpoint()
             if done or self._held_from is None:
@@ -216,22 +229,22 @@ class ReplicaFile:
 
     @property
     def held_back_bytes(self) -> int:
-        """How much was written since readers keep the WAL from being emptied; 0 if they do not."""
+        """The growth of the WAL since readers began to block checkpoints, or 0 if they do not."""
         since = self._held_from
         return 0 if since is None else self.wal_bytes - since
 
     def lives(self) -> None:
-        """Readers of other processes may go on. Any thread may call it."""
+        """Tell in-process readers that the replica is alive. Thread-safe."""
         self._marks.lives()
 
     def forget(self) -> None:
-        """Makes the next generation of this directory begin with an empty copy."""
+        """Make the next generation in this directory start with an empty database."""
         self._generation.forget()
 
     def close(self) -> None:
-        """Closes the copy, and checkpoints nothing.
+        """Close the file without a checkpoint.
 
-        Every reader of this process must be closed before: closing our descriptor of `-shm` drops its locks.
+        Close all readers in this process first, because closing this descriptor of `-shm` drops their locks.
         """
         self._broken = self._broken or "the file is closed"
         self._guard.close()
@@ -267,7 +280,7 @@ class ReplicaFile:
     # Publishing
 
     def _count_to(self, position: Bookmark) -> int:
-        """How many held pieces there are up to this place."""
+        """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
         if position.digest == self.published.digest:
             return 0
         for count, held in enumerate(self._held, 1):
@@ -278,7 +291,7 @@ class ReplicaFile:
         )
 
     def _passes_goal(self, count: int) -> bool:
-        """Whether the copy is whole once the first `count` pieces show."""
+        """Return whether the file is consistent once the first `count` pending log chunks are visible."""
         goal = self.goal
         if goal is None or any(
             held.last and held.position.digest == goal.digest for held in self._held[:count]
@@ -292,7 +305,8 @@ class ReplicaFile:
 
     def _show(self, count: int) -> None:
         shown = self._held[:count]
-        for held in reversed(shown):  # with the first of them recovery finds all, before that none
+        # the first header goes last, so WAL recovery finds all of the entries or none
+        for held in reversed(shown):
             if held.written:
                 self._wal.complete(held.written)
         commits = [held for held in shown if held.written and held.last]
@@ -310,7 +324,7 @@ class ReplicaFile:
         spare.seek(0)
 
     def _take_up(self, spare: IO[bytes]) -> bool:
-        """Puts what was set aside behind the beginning of the new WAL, if there is a new one."""
+        """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
         waiting = self._held
         try:
             if not self._wal.reload():
@@ -349,15 +363,14 @@ def _beside(database: Path, suffix: str) -> Path:
 
 
 class Guard:
-    """The connection that holds SQLite's write lock, from its making to `close` but while it is lowered, and
-    checkpoints.
+    """The connection that runs a replica's checkpoints, and holds SQLite's write lock at all other times.
 
-    It holds the lock with BEGIN IMMEDIATE and ends that with COMMIT alone: ROLLBACK wipes the WAL-index beyond the
-    header, where entries wait. It writes nothing itself, and is used by one thread.
+    It takes the lock with BEGIN IMMEDIATE and releases it only with COMMIT, because ROLLBACK would erase the
+    pending entries from the WAL-index. It writes nothing itself, and only one thread uses it.
     """
 
     def __init__(self, database: Path) -> None:
-        """Reads page 1 alone, so it opens a file that is not whole yet. Raises `Corrupt`, `StorageFull`."""
+        """Take the lock. This reads only page 1, so the file may be inconsistent. Raises `Corrupt` or `StorageFull`."""
         self._database = database
         with sqlite_errors(database):
             self._connection = connect(str(database), apsw.SQLITE_OPEN_READWRITE)
@@ -368,7 +381,7 @@ class Guard:
 
     @contextlib.contextmanager
     def lowered(self) -> Generator[None]:
-        """Lets go of the lock and of the snapshot that comes with it; raises `Corrupt` if another took the lock."""
+        """Release the write lock and its snapshot for a block. Raise `Corrupt` if another connection takes the lock."""
         with sqlite_errors(self._database, self._connection):
             self._connection.execute("COMMIT")
             try:
@@ -378,32 +391,33 @@ class Guard:
 
     @property
     def is_up(self) -> bool:
-        """Whether it holds the lock."""
+        """Whether the guard holds SQLite's write lock."""
         return self._connection.in_transaction
 
     def copy_wal(self) -> bool:
-        """Copies the WAL into the database file as far as snapshots allow; whether that was all of it.
+        """Copy the WAL into the database file as far as readers allow. Return whether all of it was copied.
 
-        Nothing is published meanwhile, so of readers that overlap all soon have the newest state: it waits a while.
+        This retries briefly. Nothing is published meanwhile, so even overlapping readers soon all have the
+        newest state.
         """
         self._connection.execute("PRAGMA synchronous=OFF")
         until = boottime() + limits.CHECKPOINT_WAIT_SECONDS
         while True:
             try:
                 frames, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-            except apsw.BusyError:  # another client's checkpoint is under way
+            except apsw.BusyError:  # another connection is running a checkpoint
                 return False
             if frames == copied >= 0 or boottime() >= until:
                 return frames == copied >= 0
             machine.here.sleep(limits.CHECKPOINT_WAIT_SECONDS / 50)
 
     def restart_wal(self) -> None:
-        """Empties a WAL that was copied whole, if within `limits.CHECKPOINT_WAIT_SECONDS` no snapshot needs it."""
+        """Truncate a fully copied WAL, if its readers finish within `limits.CHECKPOINT_WAIT_SECONDS`."""
         with contextlib.suppress(apsw.BusyError):
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
     def close(self) -> None:
-        """Closes the connection; nothing is checkpointed."""
+        """Close the connection without a checkpoint."""
         if self.is_up:
             self._connection.execute("COMMIT")
         self._connection.close()
@@ -411,7 +425,7 @@ class Guard:
 
 @contextlib.contextmanager
 def sqlite_errors(database: Path, connection: Connection | None = None) -> Generator[None]:
-    """Turns errors of SQLite and of the file system into `StorageFull`, `Corrupt` and OSError."""
+    """Convert errors of SQLite and of the file system into `StorageFull`, `Corrupt` or OSError."""
     try:
         yield
     except OSError as error:

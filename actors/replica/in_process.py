@@ -1,7 +1,7 @@
-"""A replica's copy, read by other processes of its node, who ask nobody (docs/internals/architecture.md).
+"""In-process reads: a client reads the file of a replica on its node directly. See docs/internals/architecture.md.
 
-The file `marks` lies beside the database, and says what is to be seen there. Whoever reads shares its lock; the next
-process of that copy takes the lock alone, and empties the file, before it moves the database away.
+The `marks` file beside the database publishes the visible log positions. A reader holds a shared lock on it.
+The replica's next process takes the exclusive lock and zeroes the file before it moves the database.
 """
 
 from __future__ import annotations
@@ -37,24 +37,25 @@ _BOOT: Final = _ALIVE + _TIME.size
 _BYTES: Final = _BOOT + 36
 _LOOKS: Final = 100
 _Reader = tuple[int, Engine | None]
-"""A descriptor of the marks, to which the lock belongs, and a connection once it was needed."""
+"""A descriptor of the `marks` file, which owns the shared lock, and a SQLite connection that is opened on demand."""
 _FINDING: Final = threading.Lock()
 _FOUND: Final[dict[Path, InProcessReplica]] = {}
 
 
 def this_boot() -> bytes:
-    """What names this boot of the machine."""
+    """Return the kernel's boot id, padded to the size of its field in the `marks` file."""
     return machine.here.boot().encode()[: _BYTES - _BOOT].ljust(_BYTES - _BOOT)
 
 
 class Marks:
-    """What a replica says of its copy. Each entry is there twice, in an order that shows a reader when it is torn.
+    """The replica's side of the `marks` file. Each position is stored twice, so that a reader can detect a torn write.
 
-    It counts in this boot of the machine alone: copies are not synced, and the clock of a later one begins anew.
+    The file is valid only until a reboot, because database files are not fsynced and the heartbeat's clock
+    restarts.
     """
 
     def __init__(self, folder: Path, medium: Medium) -> None:
-        """Raises `StorageFull`."""
+        """Create and map the file. Raises `StorageFull`."""
         path = folder / MARKS
         try:
             path.write_bytes(bytes(_BOOT) + this_boot())
@@ -65,19 +66,19 @@ class Marks:
         self._memory, self._medium = memoryview(self._map), medium
 
     def may_be_seen(self, place: Bookmark) -> None:
-        """From now on a reader may find all up to this entry."""
+        """Publish the newest entry that a reader may see from now on."""
         self._put(_SEEN, place)
 
     def is_shown(self, place: Bookmark) -> None:
-        """Every reader that begins now finds all up to this entry."""
+        """Publish the entry that every new reader is certain to see."""
         self._put(_SHOWN, place)
 
     def lives(self) -> None:
-        """The replica is there; to be said again within `limits.NEAR_SECONDS`."""
+        """Record that the replica is alive. This must recur within `limits.NEAR_SECONDS`."""
         _TIME.pack_into(self._memory, _ALIVE, boottime())
 
     def close(self) -> None:
-        """Lets go of the file."""
+        """Unmap the file."""
         self._memory.release()
         self._map.close()
 
@@ -90,14 +91,15 @@ class Marks:
 
 
 class InProcessReplica:
-    """A copy that another process of this node writes. Any thread of the process that opened it may read.
+    """A client's view of a replica's file on the same node. Any thread of the process that opened it may read.
 
-    `_engines`: all connections. Invariant: a process has one generation of a copy open at a time, for they have the
-    same file, and SQLite keeps one state of each file in a process, with the WAL that it first had.
+    A process has only one generation of a replica's database open at a time. The generations share one file,
+    and SQLite keeps one state per file and process, with the WAL that it opened first. `_engines` holds all
+    open connections.
     """
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
-        """Use `find`. Raises OSError or ValueError if there is none in this folder that this process may read."""
+        """Map a generation's `marks` file; use `find`. Raise OSError or ValueError if it is missing or unusable."""
         self._folder, self._process, self._config = folder, os.getpid(), config
         with (folder / MARKS).open("rb") as file:
             self._map = mmap.mmap(file.fileno(), _BYTES, access=mmap.ACCESS_READ)
@@ -111,8 +113,8 @@ class InProcessReplica:
 
     @classmethod
     def find(cls, place: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
-        """The copy of the replica whose directory is `place`, or lately one beside it; None if none lives there."""
-        if not _FINDING.acquire(blocking=False):  # another thread's, or one's that was lost in a fork
+        """Return the live replica in `directory` or in a fallback directory beside it, or None if there is none."""
+        if not _FINDING.acquire(blocking=False):  # held by another thread, or by one that was lost in a fork
             return None
         try:
             last = _FOUND.get(place)
@@ -120,7 +122,7 @@ class InProcessReplica:
                 if last.lives:
                     return last
                 last.close()
-                if last.is_read:  # a read is at its end, or this is a fork: there it stays so
+                if last.is_read:  # a read is finishing, or this is a forked child, where they never close
                     return None
             for folder in generations_at(place):
                 with contextlib.suppress(OSError, ValueError):
@@ -133,7 +135,7 @@ class InProcessReplica:
 
     @staticmethod
     def close_dead() -> None:
-        """Lets go of copies whose replicas have gone, and of the disk's space that they take."""
+        """Close the files of replicas that have stopped, which frees their disk space."""
         if not _FINDING.acquire(blocking=False):
             return
         try:
@@ -147,22 +149,22 @@ class InProcessReplica:
 
     @property
     def is_read(self) -> bool:
-        """Whether it has connections."""
+        """Whether any SQLite connection to the file is open."""
         return bool(self._engines)
 
     @property
     def lives(self) -> bool:
-        """Whether it is open, and its replica was there a moment ago."""
+        """Whether this process has the file open, and the replica's heartbeat is recent."""
         (alive,) = _TIME.unpack_from(self._map, _ALIVE)
         return not self._closed and boottime() - alive < limits.NEAR_SECONDS and os.getpid() == self._process
 
     def read(
         self, query: Query, seen: Bookmark | None, seconds: float = limits.NEAR_QUERY_SECONDS
     ) -> tuple[Execution, Bookmark] | None:
-        """What a query that only reads comes to within `seconds`, and an entry that covers all it has found.
+        """Run a read within `seconds`, and return its result and a bookmark that covers everything it saw.
 
-        None if the copy does not surely show what was `seen`, or somebody else has to judge the query. What an entry of
-        an earlier epoch is worth only the replica knows.
+        Returns None if the file may lack the entry `seen`, or if the replica must handle the query. Only the
+        replica can tell whether a bookmark of an earlier epoch is still valid.
         """
         reader = self._reader()
         if reader is None:
@@ -181,11 +183,13 @@ class InProcessReplica:
                 engine = Engine.guest(str(self._folder / DATABASE), self._config)
                 self._engines.append(engine)
             execution = engine.execute(query, seconds)
-            machine.here.memory_barrier()  # a mark that was loaded before the query's snapshot might not cover it
+            # a position that was loaded before the query's snapshot might not cover it
+            machine.here.memory_barrier()
             mark = self._place(_SEEN)
         except (BlockingIOError, Error):
             return None
-        except BaseException:  # a signal's: the statement may be open, and later ones would find what it saw
+        # a signal may leave the statement open, and later reads would see its old snapshot
+        except BaseException:
             if engine is not None:
                 self._engines.remove(engine)
                 engine.close()
@@ -202,12 +206,12 @@ class InProcessReplica:
         return execution, mark
 
     def close(self) -> None:
-        """Ends reading. A fork leaves SQLite's connections alone."""
+        """Stop serving reads and close the idle connections. A forked child leaves SQLite's connections alone."""
         self._closed = True
         self.release()
 
     def release(self, kept: int = 0) -> None:
-        """Closes what no thread uses, but for so many connections."""
+        """Close all but `kept` of the idle connections."""
         while len(self._idle) > kept and os.getpid() == self._process:
             try:
                 marks, engine = self._idle.pop()
@@ -219,7 +223,7 @@ class InProcessReplica:
                 self._engines.remove(engine)
 
     def _reader(self) -> _Reader | None:
-        """One that is idle, or a new one; None if the copy has gone."""
+        """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
             return self._idle.pop()
         except IndexError:
@@ -230,7 +234,7 @@ class InProcessReplica:
             return None
 
     def _place(self, at: int) -> Bookmark | None:
-        """The entry there; None if there is none, or it changes all the time."""
+        """Read a position from the `marks` file. Return None if it is unset, or was torn in every attempt."""
         for _ in range(_LOOKS):
             first = self._map[at : at + PACKED_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.

@@ -27,7 +27,7 @@ class ReadCounter:
             counts, query_ms, index = self._counts, 0.0, 0
             for result in results:
                 sql = statements[index].sql
-                index += index + 1 < len(statements)  # a script has one text and many results
+                index += index + 1 < len(statements)  # a script is one statement with many results
                 meta, tally = result.meta, counts.statements.get(sql) or _new_tally(counts, sql)
                 ms = meta.duration_ms
                 query_ms += ms

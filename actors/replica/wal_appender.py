@@ -1,8 +1,8 @@
-"""Puts frames into a `-wal` file and its WAL-index as a writing client of SQLite does, up to the publication.
+"""Appends frames to a `-wal` file and its WAL-index as a SQLite writer does, and publishes them in a separate step.
 
-SQLite's recovery believes every whole transaction that it finds in a WAL. So that it can never find one that is not
-confirmed, the first frame of an entry lies in the file without its 24-byte header until the entry is published: the
-chain of checksums ends there. Readers never look at frame headers.
+SQLite's WAL recovery accepts every complete transaction that it finds. To hide uncommitted entries from it,
+an entry's first frame is written with a zeroed 24-byte header until the entry is published, which ends the
+chain of checksums there. Readers never look at frame headers.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from raylite.policies.errors import Corrupt
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """An end of frames. frames: how many there are up to it; checksum: of the last of them."""
+    """A position in the WAL: the number of frames up to it, and the running checksum of the last one."""
 
     frames: int
     checksum: Checksum
 
 
 class Written(msgspec.Struct, frozen=True):
-    """Frames that were put behind others. head: the first one's header if it was left out of the file, or empty."""
+    """Frames that were appended together. `withheld_header` is the first one's header if it was zeroed, or empty."""
 
     start: Mark
     end: Mark
@@ -44,14 +44,14 @@ class Written(msgspec.Struct, frozen=True):
 
 
 class WalAppender:
-    """The writing end of one WAL. Used by one thread, under SQLite's write lock.
+    """Appends to one WAL. Only one thread uses it, under SQLite's write lock.
 
-    Invariant: `end` is behind all that was appended, `published` behind what readers see; frames between them are in
-    file and index. After an error of `append` both are as before.
+    `end` is the position after all appended frames, and `published` that after the visible frames. The frames
+    between them are in the file and in the index. A failed `append` changes neither position.
     """
 
     def __init__(self, wal: Path, index: WalIndex, medium: Medium) -> None:
-        """A WAL that SQLite has made and that has no frames."""
+        """Open an empty WAL that SQLite has created."""
         self._medium, self._index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
         self._order: Order = native_order()
@@ -60,11 +60,11 @@ class WalAppender:
 
     @property
     def size(self) -> int:
-        """Bytes of the WAL up to its end."""
+        """The size of the WAL in bytes, up to the last appended frame."""
         return frame_offset(self.end.frames + 1)
 
     def reload(self) -> bool:
-        """Whether SQLite has begun the WAL anew; then no frame is in it any more, and other salts are."""
+        """Return whether SQLite has restarted the WAL. If so, continue from its empty state, with its new salts."""
         header = self._index.header()
         if header == self._shown:
             return False
@@ -86,7 +86,7 @@ class WalAppender:
         self.published = self.end = Mark(0, start)
 
     def append(self, frames: bytearray, *, leads: bool) -> Written:
-        """Puts frames (page and commit fields filled in) behind the end. leads: they begin an entry."""
+        """Append frames whose page number and commit fields are set. `starts_entry` withholds the first header."""
         start, count = self.end, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
         total = seal_frames(frames, self._salts, start.checksum, self._order)
@@ -100,32 +100,32 @@ class WalAppender:
         return Written(start, self.end, head)
 
     def complete(self, written: Written) -> None:
-        """Puts the missing header in its place: from now on recovery may believe this entry."""
+        """Write an entry's withheld frame header, after which WAL recovery may accept the entry."""
         if written.head:
             self._medium.write(self._fd, written.head, frame_offset(written.start.frames + 1))
 
     def publish(self, mark: Mark, database_pages: int) -> None:
-        """Shows all frames up to the mark, which ends an entry; all up to it must be complete."""
+        """Make the frames up to `end` visible. It must end an entry, and all withheld headers must be written."""
         header = IndexHeader(self._shown.change + 1, mark.frames, database_pages, mark.checksum, self._salts)
         self._index.publish(header)
         self._shown = header
         self.published = mark
 
     def cut(self, mark: Mark) -> None:
-        """Takes back every frame beyond the mark, none of them published."""
+        """Discard the frames after `end`. None of them may be published."""
         assert mark.frames >= self.published.frames, "readers may use what is published"
         self._index.cut(mark.frames)
         self.end = mark
 
     def read(self, written: Written) -> bytearray:
-        """Frames as they were given to `append`, but for salts and checksums."""
+        """Read back frames as they were given to `append`, except for their salts and checksums."""
         size = (written.end.frames - written.start.frames) * FRAME_BYTES
         frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frames + 1)))
         frames[: len(written.head)] = written.head
         return frames
 
     def close(self) -> None:
-        """Closes the descriptor of `-wal`, on which SQLite has no locks."""
+        """Close the descriptor of `-wal`, on which SQLite has no locks."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)

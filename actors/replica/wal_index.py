@@ -1,12 +1,13 @@
 """SQLite's WAL-index, the `-shm` file (https://sqlite.org/walformat.html, section 2; `wal.c`).
 
-Blocks of 32 KiB. Each has page numbers, one 32-bit cell a frame, and behind them 8192 hash slots of 16 bits; a slot
-holds the place of a frame in its block, from 1. In the first block 136 bytes of header take the place of 34 page
-numbers: two copies of 48 bytes that say how far the WAL is committed, and 40 bytes for checkpoints and locks, which
-belong to SQLite and are never touched here.
+The file consists of 32 KiB blocks. Each has a 32-bit page number for each frame, followed by 8192 hash slots
+of 16 bits. A slot holds a frame's index in its block, counted from 1. In the first block, a 136-byte header
+replaces 34 page numbers. It has two 48-byte copies of the WAL's committed state, and 40 bytes for checkpoints
+and locks, which belong to SQLite and are never touched here.
 
-A reader believes the header if both copies are equal and their checksum is right, and looks at no frame beyond it.
-So whoever holds SQLite's write lock may fill in cells and slots beyond the header; they show when it is published.
+A reader accepts the header if both copies are equal and their checksum is valid, and ignores all later
+frames. The holder of SQLite's write lock can therefore index later frames, which become visible when it
+publishes a new header.
 """
 
 from __future__ import annotations
@@ -30,24 +31,28 @@ BLOCK_BYTES: Final = 32 << 10
 HEADER_BYTES: Final = 136
 SLOTS: Final = 8192
 FIRST_FRAMES: Final = 4062
-"""Frames of the first block."""
+"""The number of frames that the first block indexes."""
 BLOCK_FRAMES: Final = 4096
-"""Frames of each further block."""
+"""The number of frames that each later block indexes."""
 
 _COPY_BYTES: Final = 48
 _SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * SLOTS
 _MAP_BLOCKS: Final = 2
-"""Blocks that are mapped at once: a map may begin at any multiple of 64 KiB on every machine."""
+"""The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
 _VERSION: Final = 3_007_000
 _HEADER = struct.Struct("=III?BHIIII8s")
 _SUM = struct.Struct("=II")
 
 
 class IndexHeader(msgspec.Struct, frozen=True):
-    """What the header says. All numbers in the machine's byte order.
+    """The fields of the WAL-index header, which stores its numbers in the machine's byte order.
 
-    change: counts publications; frames: committed ones; database_pages: size of the database with them; checksum: of
-    the last of them; salts: the WAL's, 8 bytes.
+    Attributes:
+        change: A counter that increases with each published header.
+        frames: The number of committed frames.
+        database_pages: The size of the database after those frames.
+        checksum: The running checksum of the last committed frame.
+        salts: The WAL's two salts, 8 bytes in all.
     """
 
     change: int
@@ -57,7 +62,7 @@ class IndexHeader(msgspec.Struct, frozen=True):
     salts: bytes
 
     def encode(self) -> bytes:
-        """One copy, 48 bytes."""
+        """Return the 48 bytes of one copy of the header."""
         head = _HEADER.pack(
             _VERSION, 0, self.change & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
             self.frames, self.database_pages, *self.checksum, self.salts,
@@ -66,7 +71,7 @@ class IndexHeader(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, encoded: bytes) -> IndexHeader:
-        """The header in one copy; raises `Corrupt` if SQLite would not believe it."""
+        """Decode one copy of the header. Raise `Corrupt` if SQLite would reject it."""
         if len(encoded) != _COPY_BYTES:
             raise Corrupt(
                 "a replica's SQLite WAL-index",
@@ -86,7 +91,7 @@ class IndexHeader(msgspec.Struct, frozen=True):
 
 
 class Block(msgspec.Struct, frozen=True):
-    """The part of a block that holds frames. before: frames in the blocks before it."""
+    """Views of the page numbers and hash slots in one WAL-index block. Earlier blocks index `frames_before` frames."""
 
     before: int
     memory: memoryview
@@ -95,27 +100,28 @@ class Block(msgspec.Struct, frozen=True):
 
     @classmethod
     def at(cls, number: int, memory: memoryview) -> Block:
-        """The block of this number (from 0) in its 32 KiB of memory."""
+        """Create the views of the block with this number, counted from 0, over its 32 KiB of memory."""
         start = HEADER_BYTES if number == 0 else 0
         before = 0 if number == 0 else FIRST_FRAMES + (number - 1) * BLOCK_FRAMES
         pages = memory[start:_SLOTS_OFFSET].cast("I")
         return cls(before, memory[start:], pages, memory[_SLOTS_OFFSET:].cast("H"))
 
     def release(self) -> None:
-        """Lets go of the memory."""
+        """Release the memory views, so that the file can be unmapped."""
         for view in (self.pages, self.slots, self.memory):
             view.release()
 
 
 class WalIndex:
-    """The mapped `-shm` of one database. The caller holds SQLite's write lock, but when it only reads the header.
+    """The memory-mapped `-shm` file of a database. Except to read the header, callers hold SQLite's write lock.
 
-    A descriptor of `-shm` stays open until `close`: closing any drops all locks of this process on the file, those
-    of SQLite included. So the caller closes every connection of this process to the database first.
+    The descriptor stays open until `close`, because closing any descriptor drops all of the process's locks
+    on the file, including SQLite's. The caller therefore first closes all of the process's connections to the
+    database.
     """
 
     def __init__(self, path: Path, medium: Medium) -> None:
-        """Maps a file that SQLite has made."""
+        """Map a `-shm` file that SQLite has created."""
         self._medium = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._maps: list[mmap.mmap] = []
@@ -124,26 +130,29 @@ class WalIndex:
         self._grow()
 
     def header(self) -> IndexHeader:
-        """The header; raises `Corrupt` if its copies differ, which cannot be while nobody writes."""
+        """Read the header.
+
+        Raise `Corrupt` if its two copies differ, which is impossible without a concurrent writer.
+        """
         first, second = (self._memories[0][at : at + _COPY_BYTES].tobytes() for at in (0, _COPY_BYTES))
         if first != second:
             raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
         return IndexHeader.decode(first)
 
     def publish(self, header: IndexHeader) -> None:
-        """Commits all frames up to the header's: every snapshot that is taken from now on has them."""
+        """Store a new header, so that every later read snapshot includes the frames that it counts."""
         encoded = header.encode()
         self._medium.copy(self._memories[0], _COPY_BYTES, encoded)
         self._medium.barrier()
         self._medium.copy(self._memories[0], 0, encoded)
 
     def reserve(self, frames: int) -> None:
-        """Makes the file long enough; raises `StorageFull`. After it `add` of these frames cannot fail."""
+        """Grow the file to index `frames` frames, so that `add` cannot run out of space. Raises `StorageFull`."""
         while _block_of(frames) >= len(self._blocks):
             self._grow()
 
     def add(self, frame: int, page: int) -> None:
-        """Says that this frame, the next one, holds that page; readers do not see it before `publish`."""
+        """Index the next frame as holding `page`. Readers do not see it before `publish`."""
         block = self._blocks[_block_of(frame)]
         position = frame - block.before
         if position == 1:
@@ -161,10 +170,10 @@ class WalIndex:
         self._medium.put(slots, slot, position)
 
     def cut(self, frames: int) -> None:
-        """Forgets every frame beyond this many, none of them published (`walCleanupHash`).
+        """Remove the frames after the first `frames` from the index, like `walCleanupHash`. None may be published.
 
-        Later blocks need nothing: a block is zeroed when its first frame is added. Removing later entries breaks no
-        probe for an earlier one, since that was put where it is before them.
+        Later blocks are left alone, because a block is zeroed when its first frame is added. Clearing the
+        slots of later frames breaks no hash probe for an earlier frame, which got its slot before them.
         """
         if not frames:
             return
@@ -177,7 +186,7 @@ class WalIndex:
         self._medium.copy(block.memory, 4 * kept, bytes(beyond.nbytes))
 
     def close(self) -> None:
-        """Unmaps the file. No connection of this process may have the database open any more."""
+        """Unmap and close the file. No connection in this process may still have the database open."""
         for block in self._blocks:
             block.release()
         for memory, mapped in zip(self._memories, self._maps, strict=True):
@@ -191,7 +200,8 @@ class WalIndex:
     def _grow(self) -> None:
         offset, size = len(self._blocks) * BLOCK_BYTES, _MAP_BLOCKS * BLOCK_BYTES
         try:
-            machine.here.allocate(self._fd, offset, size)  # a store without a disk block raises SIGBUS
+            # storing to a mapped page without a disk block raises SIGBUS
+            machine.here.allocate(self._fd, offset, size)
         except OSError as error:
             raise full_or(error, "a replica's WAL-index") from error
         mapped = mmap.mmap(self._fd, size, offset=offset)
@@ -204,5 +214,5 @@ class WalIndex:
 
 
 def _block_of(frame: int) -> int:
-    """The number of the block that has this frame."""
+    """Return the number of the block that indexes a frame."""
     return (frame - 1 - FIRST_FRAMES) // BLOCK_FRAMES + 1

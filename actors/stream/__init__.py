@@ -1,1 +1,1 @@
-"""Connections between processes."""
+"""Authenticated connections between raylite's processes, which carry queries and log entries."""

@@ -1,4 +1,4 @@
-"""A connection for a thread that waits for each answer itself: one question at a time, and no event loop on its way."""
+"""A connection for a thread that blocks until each response arrives, with no event loop in between."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _READ_BYTES = 1 << 16
 
 
 class BlockingConnection:
-    """Authenticated, to one actor. After an error it is closed: an answer that comes late must be nobody's."""
+    """An authenticated blocking connection to one actor, with one query in flight at a time.
+
+    Any error closes it, so that a late response is never taken for the response to the next query.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class BlockingConnection:
         distance: Distance | None,
         seconds: float,
     ) -> None:
-        """Dials within `seconds`; raises as `connect`."""
+        """Connect within `seconds`. Raises as `server.connect`."""
         self._actor, self._process, self._number = endpoint.actor, os.getpid(), 0
         self._delay = distance(identity.region, endpoint.region) if distance else 0.0
         self._frames = Frames(limits.HELLO_BYTES)
@@ -67,7 +70,7 @@ class BlockingConnection:
         self._frames.limit = limits.FRAME_BYTES
 
     def ask(self, query: Query, seconds: float) -> Answer | Failure:
-        """The answer within `seconds`; raises `NoReply` if there is none, and what `append_payload` raises."""
+        """Send a query and return its response. Raise `NoReply` after `seconds`, and as `append_payload`."""
         if os.getpid() != self._process:
             raise Unreachable(
                 self._actor, "the connection cannot be used, because it was opened before this process forked"
@@ -101,11 +104,11 @@ class BlockingConnection:
         return answer
 
     def close(self) -> None:
-        """Ends it; again does nothing."""
+        """Close the socket. The call is idempotent."""
         self._socket.close()
 
     def _next(self) -> Frame:
-        """The next frame, by the deadline."""
+        """Read the next frame before the deadline."""
         while (frame := self._frames.next()) is None:
             self._socket.settimeout(max(0.001, self._deadline - boottime()))
             data = self._socket.recv(_READ_BYTES)

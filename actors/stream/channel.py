@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raylite.actors.stream.trunk import Trunk
 
 WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
-"""What a channel may send ahead of its reader. A smaller window would slow replication between regions."""
+"""The bytes that a channel may send ahead of its reader. Fewer would slow replication between regions."""
 _CREDIT_BYTES: Final = WINDOW_BYTES // 8
 """Credit is returned in steps of this size, so that small messages need no frames for it."""
 

@@ -1,7 +1,8 @@
-"""Frames and payloads of the stream: bytes in, values out, no I/O.
+"""Encodes and decodes the frames and payloads of the wire protocol, without I/O.
 
-A frame, big-endian: u32 length of what follows it, u8 kind, u64 request number, payload. A payload is one struct
-of the closed union `Payload` as MessagePack. Whatever else arrives is a `Violation`, and the connection ends.
+A frame is big-endian: the length of the rest (u32), the kind (u8), the request number (u64), and the payload.
+A payload is one struct of the closed union `Payload`, in MessagePack. Any other input raises
+`ProtocolViolation`, which ends the connection.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | T
 REQUEST: Final = 1
 REPLY: Final = 2
 EMPTY: Final = 3
-"""A reply without a payload: the request was taken, there is nothing to say."""
+"""A reply without a payload, which only acknowledges the request."""
 PING: Final = 4
 PONG: Final = 5
 GOAWAY: Final = 6
@@ -42,11 +43,11 @@ _LEAST: Final = HEADER.size - _LENGTH_BYTES
 
 
 class Violation(Exception):
-    """The peer sent what the protocol does not have; the connection cannot go on. It never crosses a wire."""
+    """The peer sent bytes that the protocol does not allow, so the connection must end. It is never sent to a peer."""
 
 
 class Frame(NamedTuple):
-    """One whole frame. payload: a view that holds until the next `Frames.feed`."""
+    """One complete frame. `payload` is a view that is valid until the next `FrameParser.feed`."""
 
     kind: int
     number: int
@@ -54,10 +55,10 @@ class Frame(NamedTuple):
 
 
 class Frames:
-    """Cuts a stream of bytes into frames.
+    """Splits a byte stream into frames.
 
-    Holds at most what was fed and not yet taken; a length outside 9 to `limit` bytes is a `Violation` as soon as
-    its four bytes are there, so nothing is ever allocated for it.
+    It buffers only the bytes that were fed and not yet returned. A length outside 9 to `limit` bytes raises
+    `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
     """
 
     __slots__ = ("_at", "_data", "limit")
@@ -68,7 +69,7 @@ class Frames:
         self._at = 0
 
     def feed(self, data: bytes) -> None:
-        """Append what has arrived."""
+        """Add received bytes to the buffer."""
         if self._at == len(self._data):
             self._data, self._at = data, 0
             return
@@ -77,7 +78,7 @@ class Frames:
         self._data += data
 
     def next(self) -> Frame | None:
-        """The next whole frame, None if more bytes are needed; raises `Violation`."""
+        """Return the next complete frame, or None if more bytes are needed. Raises `ProtocolViolation`."""
         data, at = self._data, self._at
         held = len(data) - at
         if held < _LENGTH_BYTES:
@@ -97,16 +98,17 @@ class Frames:
 def append_frame(
     buffer: bytearray, kind: int, number: int, payload: bytes | bytearray | memoryview = b""
 ) -> None:
-    """Put a frame with these payload bytes at the end of `buffer`."""
+    """Append a frame with an already encoded payload to `buffer`."""
     buffer += HEADER.pack(_LEAST + len(payload), kind, number)
     buffer += payload
 
 
 def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) -> int:
-    """Put a frame with this payload at the end of `buffer`; returns the payload's size in bytes.
+    """Encode a payload as a frame at the end of `buffer`, and return the payload's size in bytes.
 
-    Raises `ParameterError` for a query with values that are none of SQLite's, or that cannot be encoded, and
-    ValueError, TypeError or OverflowError for another payload that cannot; the buffer is then as before.
+    Raises `ParameterError` for a query that cannot be encoded or has values that SQLite does not support.
+    Raises ValueError, TypeError or OverflowError for any other payload that cannot be encoded. An error
+    leaves the buffer unchanged.
     """
     start = len(buffer)
     buffer += _BLANK
@@ -128,14 +130,14 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
 
 
 def encode_payload(payload: Payload) -> bytes:
-    """The bytes of a payload, for a way without frames; raises as `append_payload`."""
+    """Encode a payload without a frame header. Raises as `append_payload`."""
     buffer = bytearray()
     append_payload(buffer, REQUEST, 0, payload)
     return bytes(memoryview(buffer)[HEADER.size :])
 
 
 def decode_payload(encoded: bytes | memoryview) -> Payload:
-    """The payload of these bytes; raises `Violation` if they are none."""
+    """Decode and validate a payload. Raise `ProtocolViolation` if it is invalid."""
     try:
         found = _DECODER.decode(encoded)
         if isinstance(found, Answer):

@@ -1,15 +1,16 @@
-"""One authenticated connection: numbered requests both ways, pipelined, replies in any order.
+"""An authenticated connection, with numbered and pipelined requests in both directions and replies in any order.
 
-Either side may ask. Requests are handed to the handler in the order in which they were sent; each gets exactly one
-reply. On the asking side nothing waits: `post` leaves a callback that is called exactly once, later. What is queued in
-one turn of the event loop, requests and replies alike, leaves in one write.
+The handler receives requests in the order in which they were sent, and each request gets exactly one reply.
+Sending never blocks: `post` takes a callback, which is called exactly once, later. All requests and replies
+that are queued in one turn of the event loop are sent in one write.
 
-Bounds: a side has at most CONNECTION_REQUESTS requests waiting at its peer, and a peer reads no further above that. So
-a side that keeps to it always reads, and two full connections cannot block each other. While the peer does
-not read, replies are held back. Everything here belongs to the event loop's thread.
+A side has at most CONNECTION_REQUESTS requests in flight, and a peer stops reading above that number. A side
+that respects the limit is therefore always read, and two full connections cannot deadlock. Replies are held
+back while the peer does not read. Only the event loop's thread may use the classes in this module.
 
-An orderly stop ends with a GOAWAY frame, as in HTTP/2. The frame names the last request that the handler got, so the
-peer can safely send its later requests elsewhere. A crash leaves the outcome of all pending requests unknown.
+An orderly stop ends with a GOAWAY frame, as in HTTP/2. The frame names the last request that the handler got,
+so the peer can safely send its later requests elsewhere. A crash leaves the outcome of all pending requests
+unknown.
 """
 
 from __future__ import annotations
@@ -46,30 +47,31 @@ from raylite.policies.query import Failure, from_failure, to_failure
 _T = TypeVar("_T")
 Answering = Awaitable[Payload | None] | Payload | None
 Handler = Callable[["Connection", Payload], Answering]
-"""Takes one request, at once; an awaitable is replied to when it is done. None: taken, nothing to say.
+"""Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
 
-A raised raylite error becomes the reply; any other ends the connection and goes to on_crash.
+A raylite error that it raises becomes the reply. Any other exception ends the connection and goes to
+`on_crash`.
 """
 OnReply = Callable[[Payload | Error | None], None]
-"""Gets the reply, an error, or None: the request was taken and there is nothing to say."""
+"""A callback that receives a request's reply, its error, or None for an empty reply."""
 OnCrash = Callable[[BaseException], None]
 Buffer = bytes | bytearray | memoryview
 _TICK_SECONDS = 0.001
-"""The resolution of uvloop's timers: a write that is due so soon leaves with those that are due."""
+"""The resolution of uvloop's timers. A delayed write that is due within this time is sent with those that are due."""
 
 
 class Flushable(Protocol):
     """A buffer that a `Cork` flushes."""
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued bytes."""
 
 
 class Cork:
-    """Holds back what the connections that share it queue: each sends all in one write.
+    """Batches writes, like TCP_CORK: each connection that shares the cork sends its queued frames in one write.
 
-    That leaves with the next `flush`, at the latest in the next turn of the event loop. Trunks are flushed
-    last, because the connections on their channels write into them.
+    The writes happen at the next `flush`, at the latest in the next turn of the event loop. Trunks are
+    flushed last, because the connections on their channels write into them.
 
     Attributes:
         holds_trunks: Set while a trunk handles a batch of frames. `flush` then leaves all trunks for later.
@@ -82,7 +84,7 @@ class Cork:
         self._queued: list[Outgoing] = []
 
     def add(self, outgoing: Outgoing) -> None:
-        """This one has something to send."""
+        """Schedule a flush of a connection's send buffer."""
         if not self._queued:
             self._loop.call_soon(self.flush)
         self._queued.append(outgoing)
@@ -94,7 +96,7 @@ class Cork:
         self._trunks.append(trunk)
 
     def flush(self) -> None:
-        """What is queued by now leaves. If one connection raises, the others go on in the next turn."""
+        """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
         if self._queued:
             queued, self._queued = deque(self._queued), []
             try:
@@ -113,11 +115,12 @@ class Cork:
 
 
 class Outgoing:
-    """The sending half of one connection.
+    """The outgoing frames of one socket or channel, with an optional simulated one-way `delay` in seconds.
 
-    delay: seconds, one way; distant_bytes: what is delayed now; paused: the transport holds more than
-    WRITE_BUFFER_BYTES that the peer has not taken; sent: the highest number that `queue` got of which bytes were
-    handed to the transport.
+    Attributes:
+        delayed_bytes: The bytes that are waiting out the simulated delay.
+        paused: Whether the transport holds more than WRITE_BUFFER_BYTES that the peer has not read.
+        last_sent: The highest number of this side's requests that was handed to the transport.
     """
 
     def __init__(
@@ -135,13 +138,13 @@ class Outgoing:
 
     @property
     def bytes(self) -> int:
-        """Bytes that the operating system has not taken yet."""
+        """The number of bytes that the operating system has not accepted yet."""
         return len(self._buffer) + self.distant_bytes + self._transport.get_write_buffer_size()
 
     def queue(self, kind: int, number: int, payload: Payload | None = None, *, mine: bool = False) -> None:
-        """Add a frame; it leaves with the `Cork`. mine: its number counts for `sent`.
+        """Queue a frame for the cork's next flush. `is_request` makes its number count towards `last_sent`.
 
-        Raises what `append_payload` raises, and `LimitExceeded` over FRAME_BYTES; nothing is queued then.
+        Raises as `append_payload`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
         """
         if not self._buffer:
             self._cork.add(self)
@@ -159,13 +162,13 @@ class Outgoing:
             self.flush()
 
     def queue_bytes(self, kind: int, number: int, payload: Buffer) -> None:
-        """Add a frame of a trunk. The trunk must call `flush`."""
+        """Queue a trunk's frame, whose payload is already encoded. The trunk must call `flush`."""
         append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
     def flush(self) -> None:
-        """Hand everything queued to the transport now, or to the delay."""
+        """Hand the queued frames to the transport, or start their simulated delay."""
         if not self._buffer:
             return
         data, self._buffer = self._buffer, bytearray()
@@ -177,18 +180,18 @@ class Outgoing:
             self.sent = self._last
             try:
                 self._transport.write(data)
-            except RuntimeError:  # uvloop's, of one that is closed: who waits is told next
+            except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
                 return
 
     def flush_now(self) -> None:
-        """Hand everything queued to the transport, without the rest of its delay."""
+        """Hand all queued and delayed frames to the transport at once."""
         self._buffer = bytearray().join([*(data for _, _, data in self._distant), self._buffer])
         self._distant.clear()
         self._delay, self.distant_bytes = 0.0, 0
         self.flush()
 
     def stop(self) -> None:
-        """Send nothing more; what is delayed is lost."""
+        """Discard all queued and delayed frames."""
         self._buffer.clear()
         self._distant.clear()
         self.distant_bytes = 0
@@ -211,15 +214,16 @@ class Outgoing:
 
 
 class Later(asyncio.Future[_T]):
-    """An answer to come, and to be given once. A connection sends it at once; anybody else can await it.
+    """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
-    send: what the connection does with it.
+    Other callers can await it like any future. The connection sets `send`, which avoids a turn of the event
+    loop.
     """
 
     send: Callable[[_T], None] | None = None
 
     def give(self, answer: _T) -> None:
-        """This is the answer."""
+        """Set the reply and send it, unless the future is already done."""
         if not self.done():
             self.set_result(answer)
             if self.send is not None:
@@ -230,15 +234,17 @@ _Waiting = OnReply | asyncio.Future[Payload | None]
 
 
 class Connection(asyncio.Protocol):
-    """A connection to `peer`; made by `connect` or a `Server`.
+    """A connection to `peer`, created by `connect` or by a `Server`. A closed connection never reopens.
 
-    Errors of a request: `Unreachable`, `Overloaded`, `LimitExceeded`, `ParameterError` from here mean that the
-    peer did not run it; `NoReply` that it may have; all others are what the peer answered. Once closed, for
-    good. on_crash: gets what a handler or callback raised that is no raylite error, after the connection has ended.
+    If the connection itself fails a request with `Unreachable`, `Overloaded`, `LimitExceeded` or
+    `ParameterError`, the peer did not run the request. After `NoReply` it may have. All other errors are the
+    peer's replies. `on_crash` receives any exception of a handler or callback that is not a raylite error,
+    after the connection has ended.
 
-    under_way: requests of the peer whose replies have not been sent yet.
-    lingers: whether `shut_down` waits for the peer to close first. A socket that closes while requests still arrive
-    is reset, and the peer may then lose the last replies and the GOAWAY.
+    Attributes:
+        unanswered_requests: The number of the peer's requests whose replies have not been sent yet.
+        lingers: Whether `shut_down` waits for the peer to close first. A socket that closes while requests
+            still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
     """
 
     def __init__(
@@ -265,10 +271,10 @@ class Connection(asyncio.Protocol):
     def __repr__(self) -> str:
         return f"<connection to {self.peer.actor}{'' if self.is_open else f', {self._reason}'}>"
 
-    # Asking
+    # Sending requests
 
     def post(self, message: Payload, on_reply: _Waiting) -> None:
-        """Send a request; `on_reply` gets reply, error or None as from `call`, once, never within this call."""
+        """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
         refusal = self._refusal()
         if refusal is None:
             try:
@@ -282,24 +288,24 @@ class Connection(asyncio.Protocol):
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
     def start(self, message: Payload) -> asyncio.Future[Payload | None]:
-        """What `ask` comes to, however long it takes; cancelled, it is only not waited for."""
+        """Send a request, and return a future of its reply with no timeout. Cancelling it does not stop the request."""
         waiting: asyncio.Future[Payload | None] = self._loop.create_future()
         self.post(message, waiting)
         return waiting
 
     async def call(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
-        """The reply, None if there is nothing to say; raises its error, or `NoReply` if none came within `seconds`."""
+        """Send a request and return its reply, or None if that is empty. Raise its error, or `NoReply` on timeout."""
         reply = await self.ask(message, seconds)
         if isinstance(reply, Failure):
             raise from_failure(reply)
         return reply
 
     async def ask(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
-        """As `call`, but a `Failure` is returned as it came, with its bookmark."""
+        """Like `call`, but return a `Failure`, with its bookmark, instead of raising it."""
         return await self._within(self.start(message), seconds)
 
     async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
-        """Seconds to the peer's loop and back; raises `NoReply` if they are more than `seconds`."""
+        """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
         if (refusal := self._refusal()) is not None:
             raise refusal
         waiting: asyncio.Future[None] = self._loop.create_future()
@@ -312,7 +318,7 @@ class Connection(asyncio.Protocol):
         return boottime() - begin
 
     async def drain(self) -> None:
-        """Return once the peer has taken all but WRITE_BUFFER_BYTES; raises `Unreachable` if the connection ends."""
+        """Wait until at most WRITE_BUFFER_BYTES are unsent. Raise `Unreachable` if the connection ends."""
         self._outgoing.flush()
         await self._writable.wait()
         if self._reason is not None:
@@ -320,12 +326,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes sent here that the operating system has not taken yet."""
+        """The number of queued bytes that the operating system has not accepted yet."""
         return self._outgoing.bytes
 
     @property
     def waiting(self) -> int:
-        """Requests of this side that have no reply yet, also those whose caller gave up."""
+        """The number of this side's requests that have no reply yet, including those whose caller gave up."""
         return len(self._replies) + len(self._pongs)
 
     @property
@@ -333,7 +339,7 @@ class Connection(asyncio.Protocol):
         """Whether no coroutine that a handler returned is running."""
         return not self._tasks
 
-    # Ending
+    # Closing
 
     @property
     def is_open(self) -> bool:
@@ -342,7 +348,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def closed(self) -> asyncio.Future[str]:
-        """A future that gets the reason when the connection has ended; cancelling it harms nobody else."""
+        """A future of the reason for which the connection ended. Cancelling it does not affect other waiters."""
         return asyncio.shield(self._closed)
 
     def on_closed(self, callback: Callable[[str], None]) -> None:
@@ -375,12 +381,12 @@ class Connection(asyncio.Protocol):
         self._handler, self._is_fenced = reject, True
 
     def refused(self, reason: str) -> None:
-        """End a connection of which the peer has received nothing. Pending requests fail with `Unreachable`."""
+        """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
         self._outgoing.sent = 0
         self.abort(reason)
 
     def close(self, reason: str = "the connection was closed by the calling process") -> None:
-        """End it: whatever waits for a reply gets an error; queued bytes may still leave; handlers go on."""
+        """Close the connection and fail pending requests. Queued bytes may still be sent, and handlers keep running."""
         if self._reason is None:
             self._outgoing.flush()
             self._end(reason)
@@ -388,13 +394,13 @@ class Connection(asyncio.Protocol):
             self._linger = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
 
     def abort(self, reason: str) -> None:
-        """End it at once; queued bytes are lost."""
+        """Close the connection at once, and discard its queued bytes."""
         if self._reason is None:
             self._end(reason)
         self._transport.abort()
 
     async def stop(self) -> None:
-        """Close it, cancel the coroutines that its handlers returned, and wait for all of it."""
+        """Close the connection, cancel the coroutines of its handlers, and wait until both have ended."""
         self.shut_down()
         await self.wait_stopped()
 
@@ -413,25 +419,25 @@ class Connection(asyncio.Protocol):
             task.cancel()
 
     async def wait_stopped(self) -> None:
-        """Wait for the end of what `shut_down` has begun."""
+        """Wait until the transport has closed and the handlers that `shut_down` cancelled have ended."""
         await asyncio.gather(*self._other_tasks(), return_exceptions=True)
         await self._gone.wait()
 
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
-        """Bytes arrived."""
+        """Handle the frames that these bytes complete."""
         if self._reason is None:
             self._frames.feed(data)
             self.read()
 
     def pause_writing(self) -> None:
-        """The transport is full."""
+        """Hold back replies, because the transport's buffer is full."""
         self._outgoing.paused = True
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """The transport has room."""
+        """Send the replies that were held back, because the transport's buffer has drained."""
         self._outgoing.paused = False
         while self._unsent and not self._outgoing.paused:
             self._reply(*self._unsent.popleft())
@@ -439,17 +445,17 @@ class Connection(asyncio.Protocol):
             self._writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The transport is gone."""
+        """Fail pending requests, because the transport has closed."""
         if self._reason is None:
             self._end(f"connection lost: {describe_cause(exc)}" if exc else "the peer closed the connection")
         if self._linger is not None:
             self._linger.cancel()
         self._gone.set()
 
-    # Inside
+    # Internals
 
     def read(self) -> None:
-        """Take the frames that have arrived, as far as the bounds allow; what that leads to leaves at once."""
+        """Handle the frames that have arrived, within the limit on unanswered requests, and flush the replies."""
         try:
             while self._reading and self._reason is None and (frame := self._frames.next()) is not None:
                 kind, number, payload = frame
@@ -484,7 +490,7 @@ class Connection(asyncio.Protocol):
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
     def _refusal(self) -> Error | None:
-        """Why no request can be sent now; without a backlog its bytes need not be counted."""
+        """Return the error that prevents sending a request now, or None. Bytes are counted only under a backlog."""
         if self._reason is not None:
             return Unreachable(self.peer.actor, self._reason)
         if len(self._replies) + len(self._pongs) >= limits.CONNECTION_REQUESTS:
@@ -505,7 +511,7 @@ class Connection(asyncio.Protocol):
     def _deliver(
         self, waiting: _Waiting | asyncio.Future[None] | None, result: Payload | Error | None
     ) -> None:
-        """Gives a reply, or an error, to whoever waits for it; raises what a callback raises."""
+        """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
         if waiting is None:
             raise Violation("received a response that matches no pending request")
         if not isinstance(waiting, asyncio.Future):
@@ -552,7 +558,7 @@ class Connection(asyncio.Protocol):
         future.add_done_callback(partial(self._served, number))
 
     def _served(self, number: int, future: asyncio.Future[Payload | None]) -> None:
-        """A request that took some time has its answer."""
+        """Send the reply of an asynchronous handler that has finished."""
         if future.cancelled():
             answer: Payload | None = to_failure(
                 NoReply("the request was cancelled", "the server had already started to run it")
@@ -567,7 +573,7 @@ class Connection(asyncio.Protocol):
         self._reply(number, answer)
 
     def _reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
-        """Sends it, or holds it back while the peer does not read."""
+        """Send a reply, or hold it back while the peer does not read."""
         if self._reason is not None:
             return
         if self._outgoing.paused:
@@ -605,7 +611,7 @@ class Connection(asyncio.Protocol):
         self._on_crash(error)
 
     def _end(self, reason: str) -> None:
-        """All that waits gets an error: `Unreachable` if the peer cannot have run it, else `NoReply`."""
+        """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
         self._reason, sent = reason, self._outgoing.sent
         self._frames = Frames(0)
         self._outgoing.stop()

@@ -1,15 +1,15 @@
-"""How two processes greet each other: who they are, and that both hold this system's key. No I/O.
+"""The handshake in which two processes identify themselves and prove that they hold the system's key, without I/O.
 
-    dialler  HELLO    who I am, whom I expect here, whether this is a trunk, 32 random bytes
-    listener WELCOME  mac, who I am, 32 random bytes     (or REFUSAL, a reason in words)
-    dialler  PROOF    mac
+    dialler  HELLO    its identity, the actor it expects, whether this is a trunk, a 32-byte nonce
+    listener WELCOME  MAC, its identity, a 32-byte nonce (or REFUSAL, with a reason)
+    dialler  PROOF    MAC
 
-Each mac is HMAC-SHA256, under the system's key, of the sender's side and both greetings whole. The random bytes make
-each good for one connection, the side makes it useless when sent back, and the names bind it to these two actors.
-The frame's number says protocol and version, so any version can refuse any other. What follows the hello is
-not covered by a mac: against somebody on the path who changes bytes, use TLS.
+Each MAC is HMAC-SHA256, under the system's key, of the sender's role and both greetings. The nonces limit a
+MAC to one connection, the role prevents reflecting it, and the names bind it to these two actors. The frame's
+number holds the protocol and its version, so any version can refuse any other.
 
-TLS for the stream, from the same files as Ray's own.
+Frames after the handshake have no MAC, so only TLS protects them from tampering. This module also builds the
+TLS contexts, from the same files as Ray's own.
 """
 
 from __future__ import annotations
@@ -38,23 +38,23 @@ STOPPED: Final = "the actor has stopped"
 
 
 def derive_key(token: bytes, system_id: str) -> bytes:
-    """This system's 32-byte key: HKDF-SHA256 (RFC 5869) of the cluster's token, salted with the system's id."""
+    """Derive the system's 32-byte key: HKDF-SHA256 (RFC 5869) of the cluster's token, salted with the system's id."""
     return hkdf(token, system_id.encode(), b"raylite stream")
 
 
 def hkdf(secret: bytes, salt: bytes, info: bytes) -> bytes:
-    """The first 32 bytes of HKDF-SHA256 (RFC 5869)."""
+    """Derive a 32-byte key with HKDF-SHA256 (RFC 5869)."""
     return hmac.digest(hmac.digest(salt, secret, "sha256"), info + b"\x01", "sha256")
 
 
 def new_process_id() -> str:
-    """A random name for this incarnation of a process, 16 hex digits."""
+    """Return a random id of 16 hexadecimal digits for this incarnation of a process."""
     return token_hex(8)
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who this process is. key: from `derive_key`; process: one incarnation of it."""
+    """What an actor presents in a handshake. `key` comes from `derive_key`, and `process` identifies an incarnation."""
 
     actor: str
     region: str
@@ -63,7 +63,7 @@ class Identity:
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Who is at the other end, proven by the hello."""
+    """The actor at the other end of a connection, as authenticated by the handshake."""
 
     actor: str
     region: str
@@ -93,7 +93,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
 
 class _Greeting(msgspec.Struct, frozen=True, array_like=True):
-    """expects: the name that a dialler expects to find, "" from a listener."""
+    """One side's part of a handshake. `expects` is the actor that the dialler wants, and "" from a listener."""
 
     actor: str
     region: str
@@ -150,20 +150,21 @@ def _version_mismatch(listener: int, dialler: int) -> str:
 
 
 class Dialling:
-    """The dialler's side of one hello."""
+    """The connecting side of one handshake."""
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
         self._hello = _greet(identity, endpoint.actor, is_trunk=is_trunk)
 
     def hello(self) -> bytes:
-        """What the dialler sends first."""
+        """Return the HELLO frame, which starts the handshake."""
         return _frame(HELLO, self._hello)
 
     def take(self, frame: Frame) -> tuple[Peer, bytes]:
-        """The peer and the proof to send, for the listener's first frame.
+        """Check the listener's first frame, and return the authenticated peer and the PROOF frame to send.
 
-        Raises `Unauthorized` for another key, `Unreachable` for another actor, version or a refusal, `Violation`.
+        Raises `Unauthorized` for a wrong key, `Unreachable` for a refusal or a wrong actor or version, and
+        `ProtocolViolation`.
         """
         version = _version(frame)
         advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
@@ -187,7 +188,7 @@ class Dialling:
 
 
 class Refused(Exception):
-    """The dialler is turned away. answer: bytes to send before the connection is closed, or none."""
+    """The listener rejects a handshake. `response` holds the bytes, if any, to send before closing the socket."""
 
     def __init__(self, reason: str, answer: bytes = b"") -> None:
         super().__init__(reason)
@@ -195,7 +196,7 @@ class Refused(Exception):
 
 
 class Listening:
-    """The listener's side of one hello. `find` returns the identity of each actor that this listener serves.
+    """The listening side of one handshake. `find` returns the identity of each actor that this listener serves.
 
     Attributes:
         expected: The actor that the dialler asked for.
@@ -210,7 +211,10 @@ class Listening:
         self._peer = Peer("", "", "")
 
     def take(self, frame: Frame) -> bytes | Peer:
-        """Bytes to send while it goes on, the peer once it has proven itself; raises `Refused`, `Violation`."""
+        """Return the next bytes of the handshake, or the peer once it is authenticated.
+
+        Raises `HandshakeRefused` or `ProtocolViolation`.
+        """
         return self._check(frame) if self._hello else self._answer(frame)
 
     def _answer(self, frame: Frame) -> bytes:
@@ -246,18 +250,18 @@ def _refusal(reason: str) -> Refused:
 
 
 class Tls(NamedTuple):
-    """The contexts of both sides of a connection; each side shows its certificate and checks the other's."""
+    """The TLS contexts for accepting and for dialling. Each side presents a certificate and verifies the other's."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
 
 
 def tls_from_environment(environment: Mapping[str, str]) -> Tls | None:
-    """Contexts by Ray's variables, None unless RAY_USE_TLS is 1.
+    """Build TLS contexts from Ray's environment variables. Return None unless RAY_USE_TLS is set to 1 or true.
 
-    RAY_TLS_SERVER_CERT, RAY_TLS_SERVER_KEY, RAY_TLS_CA_CERT are paths of PEM files; a certificate must name the address
-    at which its process listens, as Ray wants it too. Raises KeyError for a missing variable, OSError or
-    ssl.SSLError for a file that does not do.
+    RAY_TLS_SERVER_CERT, RAY_TLS_SERVER_KEY and RAY_TLS_CA_CERT are paths of PEM files. As in Ray, a
+    certificate must name the address at which its process listens. Raises KeyError for a missing variable,
+    and OSError or ssl.SSLError for an unusable file.
     """
     if environment.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
         return None

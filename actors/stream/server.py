@@ -1,8 +1,8 @@
-"""The stream between the processes of actors: authenticated, framed, pipelined, without pickle.
+"""Listens for and dials connections between processes. They are authenticated and pipelined, and use no pickle.
 
-`Server.start` listens, `connect` dials; both give `Connection`s on which either side may ask. The cost is one small
-write per turn of the event loop and peer, however much is posted in it. `connect_trunk` dials a socket that carries
-many connections. Every server accepts both kinds.
+`Server.start` listens and `connect` dials. Both yield a `Connection`, on which either side can send requests.
+Each peer costs one write per turn of the event loop, however many messages are sent in that turn.
+`connect_trunk` dials a socket that carries many connections. Every server accepts both kinds of socket.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ __all__ = [
 _PORT_RETRY = Backoff(0.1, 5.0)
 _P = TypeVar("_P", Connection, Trunk)
 Distance = Callable[[str, str], float]
-"""Seconds, one way, from the first region to the second: what each write of a connection is delayed by."""
+"""Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
 
 
 def report_crash(error: BaseException) -> None:
-    """The default on_crash: hand the bug to the event loop's own exception handler."""
+    """Pass a handler's exception to the event loop's exception handler. This is the default `on_crash`."""
     asyncio.get_running_loop().call_exception_handler(
         {"message": "a stream handler crashed", "exception": error}
     )
@@ -62,14 +62,14 @@ def report_crash(error: BaseException) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Local:
-    """This side of every socket that a process dials or accepts."""
+    """Turns a socket that has completed its handshake into a `Connection` or a `Trunk`."""
 
     region: str
     distance: Distance | None
     cork: Cork
 
     def open(self, party: Party, transport: asyncio.Transport, frames: Frames, peer: Peer) -> Connection:
-        """The connection of a completed hello; bytes that came with the hello are read once it has an owner."""
+        """Create a connection. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
         connection = Connection(
             transport, frames, peer, party.handler, party.on_crash, cork=self.cork, delay=self._delay(peer)
         )
@@ -82,7 +82,7 @@ class _Local:
     def open_trunk(
         self, find: FindParty | None, transport: asyncio.Transport, frames: Frames, peer: Peer
     ) -> Trunk:
-        """As `open`, for a trunk."""
+        """Create a trunk, as `open` creates a connection."""
         trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
         end_when_silent(transport.get_extra_info("socket"))
         transport.set_protocol(trunk)
@@ -93,9 +93,9 @@ class _Local:
 
 
 class Server:
-    """Listens for one actor and its guests. A connection that proves the key goes to the actor that it names.
+    """Listens for one actor and its guests, and gives each authenticated connection to the actor that it names.
 
-    refused: connections turned away before they had proven anything.
+    `failed_handshakes` counts the sockets that closed before they were authenticated.
     """
 
     def __init__(self, party: Party, local: _Local, find_guest: FindParty) -> None:
@@ -116,12 +116,13 @@ class Server:
         connections: ConnectionGroup | None = None, find_guest: FindParty = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
-        """A server that listens on `host`, on a free port unless one is given; raises OSError.
+        """Return a server that listens on `host`, on a free port unless one is given. Raises OSError.
 
-        The actor's own connections join `connections`. While that group is fenced, the server accepts no new ones.
+        The actor's own connections join `connections`. While that group is fenced, the server accepts no new
+        ones.
 
-        With `ports`, the server uses a port of that range. If none is free, the server keeps trying in the background,
-        because a restart of the actor would not free one.
+        With `ports`, the server uses a port of that range. If none is free, the server keeps trying in the
+        background, because a restart of the actor would not free one.
         """
         loop = asyncio.get_running_loop()
         party = Party(identity, handler, on_crash, connections or ConnectionGroup())
@@ -188,11 +189,11 @@ class Server:
 
     @property
     def greeting(self) -> int:
-        """Connections whose hello is not complete."""
+        """The number of sockets whose handshake is still in progress."""
         return len(self._greeting)
 
     async def stop(self) -> None:
-        """Listen no more, end every connection, cancel what their handlers have under way, and wait for it."""
+        """Stop listening, close every connection, cancel the running handlers, and wait for them."""
         if self._port_wait is not None:
             self._port_wait.cancel()
             await asyncio.wait([self._port_wait])
@@ -212,20 +213,20 @@ class Server:
             await one.wait_closed()
 
     def arrived(self, arrival: _Arrival) -> None:
-        """Count a connection without a hello; if there are too many, the one that has been silent for longest goes."""
+        """Track a socket's handshake. If too many are in progress, drop the oldest."""
         self._greeting[arrival] = None
         if len(self._greeting) > limits.WAITING_HELLOS:
             next(iter(self._greeting)).leave()
 
     def gone(self, arrival: _Arrival) -> None:
-        """A connection ended before its hello was complete."""
+        """Forget a socket that closed before its handshake was complete."""
         self._greeting.pop(arrival, None)
         self.refused += 1
 
     def admitted(
         self, arrival: _Arrival, hello: Listening, transport: asyncio.Transport, frames: Frames, peer: Peer
     ) -> None:
-        """A connection proved itself."""
+        """Turn an authenticated socket into a connection or a trunk of the actor that it asked for."""
         party = self.find(hello.expected)
         if party is None:  # the actor stopped during the handshake
             transport.abort()
@@ -260,7 +261,10 @@ class Server:
 
 
 class _Arrival(asyncio.Protocol):
-    """A connection that has arrived and proven nothing yet: bounded in bytes, time and number."""
+    """The protocol of an accepted socket until it is authenticated.
+
+    Such sockets are limited in bytes, time and number.
+    """
 
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
@@ -270,7 +274,7 @@ class _Arrival(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is none by inheritance
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
         self._timer = asyncio.get_running_loop().call_later(limits.HELLO_SECONDS, self.leave)
         self._server.arrived(self)
 
@@ -286,7 +290,7 @@ class _Arrival(asyncio.Protocol):
         self._server.gone(self)
 
     def leave(self, last_words: bytes = b"") -> None:
-        """End it."""
+        """Close the socket, after sending `response` if there is one."""
         if self._transport is None:
             return
         if last_words and not self._transport.is_closing():
@@ -317,10 +321,10 @@ async def connect(
     tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
     seconds: float = limits.CONNECT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
-    """An authenticated connection to that very actor, within `seconds`. It joins `connections`.
+    """Return an authenticated connection to the endpoint's actor within `seconds`. It joins `connections`.
 
-    Raises `Unauthorized` if the peer holds another key, and `Unreachable` if nobody answers there, another actor
-    lives there, or it speaks another version.
+    Raises `Unauthorized` if the peer has another key. Raises `Unreachable` if nothing responds at the
+    address, another actor listens there, or the peer uses another protocol version.
     """
     local = _Local(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
     party = Party(identity, handler, on_crash, connections or ConnectionGroup())
@@ -347,7 +351,8 @@ async def _dial(
 ) -> _P:  # fmt: skip
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[_P] = loop.create_future()
-    ready.add_done_callback(lambda _: ready.cancelled() or ready.exception())  # so that nobody need await it
+    # retrieve the error, so that asyncio does not log it if nothing awaits it
+    ready.add_done_callback(lambda _: ready.cancelled() or ready.exception())
     context = None if tls is None else tls.client
     try:
         async with asyncio.timeout(seconds):
@@ -369,7 +374,7 @@ async def _dial(
 
 
 class _Caller(asyncio.Protocol, Generic[_P]):
-    """A connection that dials and waits for the peer's welcome."""
+    """The protocol of a dialled socket until the listener's WELCOME has been verified."""
 
     def __init__(
         self, dialling: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _P],
@@ -382,7 +387,7 @@ class _Caller(asyncio.Protocol, Generic[_P]):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is none by inheritance
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
         self._transport.write(self._dialling.hello())
 
     def data_received(self, data: bytes) -> None:
@@ -425,6 +430,6 @@ class _Caller(asyncio.Protocol, Generic[_P]):
 
 
 def end_when_silent(connected: socket.socket) -> None:
-    """A machine that vanished says no goodbye: without this the system waits a quarter of an hour for its answer."""
+    """Make a TCP socket fail if its peer goes silent. The kernel would wait 15 minutes for a vanished machine."""
     if connected.family is not socket.AF_UNIX:
         machine.here.set_tcp_timeout(connected, limits.SILENT_SECONDS)

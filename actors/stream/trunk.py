@@ -1,7 +1,8 @@
 """A trunk is one authenticated socket between two processes that carries many connections, each on a channel.
 
-Channels with a backlog take turns, one chunk at a time, and a small message goes ahead of them. The trunk always reads
-its socket, so a channel whose reader has stalled only runs out of credit. `trunk_codec` describes the frames.
+Channels with a backlog take turns, one DATA frame at a time, and a small message goes ahead of them. The
+trunk always reads its socket, so a channel whose reader has stalled only runs out of credit. `trunk_codec`
+describes the frames.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ FindParty = Callable[[str], Party | None]
 """Returns the actor of this process that has the name, if it accepts connections."""
 
 TRUNK_CHANNELS: Final = 16_384
-"""Open channels of one trunk. A host needs one for each guest, and a few more for single requests."""
+"""Limit on the open channels of one trunk. A host needs one for each guest, and a few more for single requests."""
 TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
-"""What the channels of a trunk may buffer in all. Beyond it, the channel that buffers the most is reset."""
+"""Limit on the bytes that a trunk's channels buffer in total. Above it, the largest buffer's channel is reset."""
 NO_SUCH_ACTOR: Final = "the actor does not run in the process that was dialled"
 """The reason of the `Unreachable` error for a guest that is not in its last known host."""
 _TURN_BYTES: Final = limits.WRITE_BUFFER_BYTES
@@ -104,7 +105,7 @@ class Trunk(asyncio.Protocol):
         return connection
 
     def watch(self, measured: Callable[[float], None] | None = None) -> None:
-        """Ping the peer from now on, and abort if it falls silent. `measured` gets each round trip in milliseconds."""
+        """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each time in milliseconds."""
         self._measured = measured
         if self._reason is None:
             self._ping(_FIRST_PING_SECONDS / 2)
@@ -186,16 +187,16 @@ class Trunk(asyncio.Protocol):
         self.read()
 
     def pause_writing(self) -> None:
-        """Make the channels keep their data."""
+        """Make the channels buffer their data, because the socket is full."""
         self._outgoing.paused = True
 
     def resume_writing(self) -> None:
-        """Continue with the backlogs."""
+        """Resume sending the channels' backlogs."""
         self._outgoing.paused = False
         self._flush_soon()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End all channels."""
+        """End all channels, because the socket has closed."""
         self._end(describe_cause(exc) if exc else "the peer closed the connection")
         if self._timer is not None:
             self._timer.cancel()
@@ -216,7 +217,7 @@ class Trunk(asyncio.Protocol):
             self._cork.holds_trunks = False
             self._cork.flush()
 
-    # Inside
+    # Internals
 
     def _take(self, kind: int, number: int, payload: memoryview) -> None:
         if wire.ACCEPT <= kind <= wire.CLOSE:

@@ -27,7 +27,7 @@ CREDIT: Final = 36
 CLOSE: Final = 37
 
 CHUNK_BYTES: Final = 64 << 10
-"""What one channel may send before the next channel has its turn."""
+"""The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
 TRUNK_FRAME_BYTES: Final = CHUNK_BYTES + HEADER.size
 _REASON_BYTES: Final = 1024
 _CREDIT: Final = struct.Struct(">I")
