@@ -14,8 +14,8 @@ from ray.exceptions import RayError
 from raylite.actors.cluster import head_status, nodes, ray_private, restart_history
 from raylite.actors.cluster.restarter import Restarter
 from raylite.actors.platform import log, machine, progress
+from raylite.actors.platform.paths import node_directory
 from raylite.actors.registry.supervision import restarts
-from raylite.actors.service.service import node_directory
 from raylite.policies import limits
 from raylite.policies.restarts import Cause, cause_of_death
 from raylite.policies.system import ROUTING

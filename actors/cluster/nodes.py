@@ -26,9 +26,9 @@ from raylite.actors.cluster import (
     ray_node,
     ray_private,
 )
-from raylite.actors.cluster.founding import DataDirectory, Holding
+from raylite.actors.platform.paths import node_directory
 from raylite.actors.ports.cluster import Whereabouts
-from raylite.actors.service.service import node_directory
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members

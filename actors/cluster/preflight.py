@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -11,10 +10,7 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import nodes
-from raylite.actors.service.service import node_directory
-from raylite.actors.storage.mounts import network_file_system, network_warning
-from raylite.actors.stream import ports
-from raylite.policies.port_range import PORTS_TO_START, parse_port_range
+from raylite.actors.startup.machine_check import check_process, inspect_machine, warn_of_network_disk
 from raylite.policies.system import Node, Settings
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -30,26 +26,8 @@ def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
         if kind:
             affected[directory, kind].append(node[:8])
     for (directory, kind), ids in affected.items():
-        _warn(f"{directory} of node{'s' if len(ids) > 1 else ''} {', '.join(ids)}", kind)
-
-
-def check_process(settings: Settings, host: str) -> None:
-    """As `check_nodes`, for a system whose actors all listen on `host`, an address of this machine."""
-    directory, kind = _inspect(settings, host)
-    if kind:
-        _warn(directory, kind)
+        warn_of_network_disk(f"{directory} of node{'s' if len(ids) > 1 else ''} {', '.join(ids)}", kind)
 
 
 def _inspect_node(settings: Settings) -> tuple[str, str]:
-    return _inspect(settings, ray.util.get_node_ip_address())
-
-
-def _inspect(settings: Settings, host: str) -> tuple[str, str]:
-    if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
-        ports.check_free(host, allowed, PORTS_TO_START)
-    directory = node_directory(settings.data_dir, settings.virtual)
-    return str(directory), network_file_system(directory)
-
-
-def _warn(directory: str, kind: str) -> None:
-    warnings.warn(network_warning(directory, kind), RuntimeWarning, stacklevel=3)
+    return inspect_machine(settings, ray.util.get_node_ip_address())

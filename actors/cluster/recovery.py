@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.boot import open_archive
@@ -19,6 +18,7 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.rebuild import begin_again, rebuilt_of
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.platform.machine import boottime, token_hex
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, NotAllowed
 from raylite.policies.system import RECORD_VERSION, SystemRecord

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
-from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.cluster.scheduling import no_usable_node
 from raylite.actors.ports.cluster import Survey
+from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import place_followers

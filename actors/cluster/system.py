@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 
 from raylite.actors.cluster import (
-    data_format,
     handles,
     job_environment,
     nodes,
@@ -28,13 +27,10 @@ from raylite.actors.cluster import (
     survey,
     uv_run,
 )
-from raylite.actors.cluster.founding import DataDirectory, Holding
-from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
-from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
-from raylite.actors.service.service import node_directory
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
@@ -49,7 +45,6 @@ from raylite.policies.system import REGISTRY, ROUTING, Node, RegistryPlan, Setti
 from raylite.policies.versions import PROTOCOL
 
 OBJECT_STORE_BYTES = 80_000_000
-COLD_OFF = "off"
 _CHECK_NODES = "Check that every node is running and can write to its data directory, then try again."
 NODE_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -112,11 +107,6 @@ class ClusterFile(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"<cluster at {self.address}>"  # without its token
-
-
-def data_directory(data_dir: str | os.PathLike[str] | None) -> Path:
-    """The directory of a system's files: as given, else this node's (`RAYLITE_DATA`), else `~/.raylite`. Absolute."""
-    return Path(data_dir or node_directory("~/.raylite")).expanduser().resolve()
 
 
 def read_cluster_file(path: Path) -> ClusterFile | None:
@@ -272,10 +262,10 @@ def start_system(
     directory.await_journals()
     there, held = disks_of(directory, virtual)
     if all(one.record is None for one in (directory.holding(), *held.values())):
-        _check_unclaimed(place_of_cold(directory, cold))
+        cold_location.check_unclaimed(cold_location.place_of_cold(directory, cold))
     record = directory.record(held.values())
     key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
-    address = cold_address(directory, record, cold)
+    address = cold_location.cold_address(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
         directory.retention(retention_seconds), directory.update_config(overrides),
@@ -340,7 +330,7 @@ def recover_system(
         directory.set_aside(discarded)
         nodes.set_aside([] if virtual else there, str(directory.path), discarded)
         there, held = disks_of(directory, virtual)
-    recovery.begin(directory, place_of_cold(directory, cold), held.values())
+    recovery.begin(directory, cold_location.place_of_cold(directory, cold), held.values())
     return start_system(
         directory,
         virtual,
@@ -360,52 +350,6 @@ def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
         [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
     )
     return found[0], recovery.unnamed(settings.cold, found[0].known)
-
-
-def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> str:
-    """Where cold storage is from here on: as given, else as before, else in the data directory; "" if it is off.
-
-    given: a folder that every node sees, an `s3://`, `gs://` or `az://` URL, or "off". A new place is marked as this
-    system's. Raises `ParameterError`, `NotAllowed` for a copy of a system that was given no place, `ForeignDirectory`
-    if it is another's, and what the store raises.
-    """
-    address = place_of_cold(directory, given)
-    is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
-    if is_elsewhere and not given and directory.is_copy:
-        raise NotAllowed(
-            f"starting a copied data directory with the original's cold storage ({address})",
-            "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
-            "only if the original system will never run again. See docs/operations/recovery.md.",
-        )
-    if address != directory.cold() and address != COLD_OFF:
-        marker.claim(open_store(address), Marker(record.system_id, record.registry_id))
-    directory.set_cold(address)
-    return "" if address == COLD_OFF else address
-
-
-def _check_unclaimed(address: str) -> None:
-    """A new system gets a new place, and nothing is written for it before that is certain: raises `NotAllowed`."""
-    owner = None if address == COLD_OFF else marker.owner(open_store(address))
-    if owner is not None:
-        raise NotAllowed(
-            f"creating a new system with the cold storage of system {owner.system_id} ({address})",
-            "Pass an unused path or URL with --cold. To rebuild the old system from its cold storage, "
-            "run `raylite recover` instead.",
-        )
-
-
-def place_of_cold(directory: DataDirectory, given: str) -> str:
-    """Where cold storage is to be: as given, else as before, else in the data directory."""
-    return absolute(given) or directory.cold() or str(directory.path / "cold")
-
-
-def absolute(address: str) -> str:
-    """The same place, whatever the working directory is."""
-    return (
-        address
-        if address in ("", COLD_OFF) or "://" in address
-        else str(Path(address).expanduser().resolve())
-    )
 
 
 def disks_of(

@@ -12,11 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.cluster import data_format, preflight
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cluster.locations import Locations
-from raylite.actors.cluster.system import cold_address
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
@@ -30,6 +27,10 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.rpc import NOT_RUNNING
 from raylite.actors.service.service import Service, actor_in_words
+from raylite.actors.startup import data_format
+from raylite.actors.startup.cold_location import cold_address
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.actors.startup.machine_check import check_process
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
@@ -99,7 +100,7 @@ class LocalSystem:
             retention,
             self._directory.update_config(overrides),
         )
-        await asyncio.to_thread(preflight.check_process, settings, _LOOPBACK)
+        await asyncio.to_thread(check_process, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for number, name in enumerate(names):
             self._begin_follower(name, os.path.join("followers", str(number)), settings)

@@ -10,15 +10,17 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import data_format, handles, system
-from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster import handles
 from raylite.actors.cluster.listing import for_each_primary, list_databases
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.copying import Proven, copy, prove
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
+from raylite.actors.platform.paths import data_directory
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.rpc import Call, remote
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
@@ -64,7 +66,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
         late = background.run(upload(handles.call, entries, registry_id))
         copy(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
-        with tempfile.TemporaryDirectory(prefix="backup-", dir=system.data_directory(data_dir)) as folder:
+        with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
             for name, one in [
                 (REGISTRY_DATABASE, registry_id),
                 *((one.name, one.database_id) for one in entries),
@@ -77,7 +79,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
 
 
 def _other(place: str, cold: str) -> Store:
-    address = system.absolute(place)
+    address = cold_location.absolute(place)
     if address == cold:
         raise NotAllowed(
             f"Using {address} as both the backup and cold storage",
@@ -122,7 +124,7 @@ def restore(
 ) -> cluster.Recovered:
     """Copies the backup at `place` into the cold storage of an empty data directory, and starts a system on that."""
     checked_retention(retention)  # before the long copy
-    path = system.data_directory(data_dir)
+    path = data_directory(data_dir)
     for store in (cold, place):
         data_format.check(path, store)
     if cluster.running(path) is not None:
@@ -131,7 +133,7 @@ def restore(
             "Use --data to give an empty directory.",
         )
     directory = DataDirectory(path)
-    own, held = system.place_of_cold(directory, cold), directory.holding()
+    own, held = cold_location.place_of_cold(directory, cold), directory.holding()
     if held.record is None and not held.journals:  # else `recover` goes on, or says why it does not
         source = _other(place, own)
         marker.read(source)

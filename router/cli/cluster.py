@@ -21,20 +21,13 @@ from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import (
-    cold_check,
-    data_format,
-    final_upload,
-    nodes,
-    processes,
-    ray_node,
-    ray_private,
-    system,
-)
+from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
 from raylite.actors.cluster.final_upload import Outcome, Report
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
 from raylite.actors.platform.machine import socket_temp_directory
+from raylite.actors.platform.paths import data_directory
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
@@ -98,7 +91,8 @@ class _StartOptions(msgspec.Struct, frozen=True):
         check_running_config(self.overrides, running.config)
         differs = {
             "--regions": self.regions and parse(self.regions)[0] != running.virtual,
-            "--cold": self.cold and system.absolute(self.cold) != (running.cold or system.COLD_OFF),
+            "--cold": self.cold
+            and cold_location.absolute(self.cold) != (running.cold or cold_location.COLD_OFF),
             "--hibernate": self.hibernate_seconds is not None
             and self.hibernate_seconds != running.hibernate_seconds,
             "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
@@ -125,8 +119,8 @@ def up(
     seconds = checked_hibernation(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = checked_retention(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
-    path = system.data_directory(data_dir)
-    data_format.check(path, system.absolute(cold))
+    path = data_directory(data_dir)
+    data_format.check(path, cold_location.absolute(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
         _report_cold_access(_check_running(recorded, options), cold)
@@ -206,7 +200,7 @@ def recover(
     data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
 ) -> Recovered:
     """As `up`, of a system that is rebuilt from cold storage alone; says up to where, also of one that runs by now."""
-    path, kept = system.data_directory(data_dir), checked_retention(retention)
+    path, kept = data_directory(data_dir), checked_retention(retention)
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], places: Regions
@@ -216,7 +210,7 @@ def recover(
         )
         return system.recovered(settings)
 
-    data_format.check(path, system.absolute(cold))
+    data_format.check(path, cold_location.absolute(cold))
     recorded = running(path)
     if recorded is None:
         address, (found, unnamed) = _started(path, regions, "Recovering from cold storage", start)
@@ -243,7 +237,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
         Error: The upload failed. The processes were stopped all the same.
         Unreachable: A program runs the system in an embedded node.
     """
-    path = system.data_directory(data_dir)
+    path = data_directory(data_dir)
     recorded = system.read_cluster_file(path)
     with steps("Stopping raylite") as step, ExitStack() as cleanup:
         if recorded is not None and not recorded.pids:

@@ -11,8 +11,8 @@ from typing import Self
 
 import msgspec
 
-from raylite.actors.cluster import system
 from raylite.actors.local.system import LocalSystem, surroundings
+from raylite.actors.platform.paths import data_directory
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config
 from raylite.policies.errors import NotAllowed
@@ -99,7 +99,7 @@ def local(
     with process.lock, ExitStack() as undo:
         forget_lost_cluster()
         if process.settings is not None:
-            wanted = process.temporary if data_dir is None else system.data_directory(data_dir)
+            wanted = process.temporary if data_dir is None else data_directory(data_dir)
             if process.local is None or process.local.path != wanted:
                 raise NotAllowed(
                     "calling `raylite.local()` in a process that is connected to another raylite system",
@@ -110,7 +110,7 @@ def local(
         undo.callback(shutdown)
         if data_dir is None:
             process.temporary = Path(mkdtemp(prefix="raylite-"))  # no finalizer, which a fork would run
-        path = process.temporary or system.data_directory(data_dir)
+        path = process.temporary or data_directory(data_dir)
         process.joined_as, process.local = os.getpid(), LocalSystem(path)
         process.around = surroundings(process.local)
         found = background.run(process.local.start(overrides), limits.START_SECONDS)

@@ -14,10 +14,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.cluster import data_format, final_upload, nodes, ray_private, system
-from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.cluster import final_upload, nodes, ray_private, system
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.platform.executor import to_daemon_thread
+from raylite.actors.platform.paths import data_directory
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
@@ -90,7 +92,7 @@ def init(
     check_not_in_function()
     if process.is_forked:
         raise NotAllowed(*FORKED)
-    path = system.data_directory(data_dir) if data_dir else None
+    path = data_directory(data_dir) if data_dir else None
     options = Options(
         address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
     )
@@ -118,7 +120,7 @@ def _reconnect() -> None:
 
 def _connect(options: Options, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
-    path, seconds = system.data_directory(options.data_dir), checked_hibernation(options.hibernate)
+    path, seconds = data_directory(options.data_dir), checked_hibernation(options.hibernate)
     kept = checked_retention(options.retention)
     names, places = parse(options.regions if options.regions is not None else DEFAULT)
     with ExitStack() as undo:
@@ -167,7 +169,7 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    _join(system.data_directory(data_dir), through_ray=False)
+    _join(data_directory(data_dir), through_ray=False)
 
 
 def join_for_handle(data_dir: str) -> None:
@@ -317,7 +319,7 @@ def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
         system.join(recorded)  # with its token
         return False
     if address == "local":
-        data_format.check(path, system.absolute(cold))
+        data_format.check(path, cold_location.absolute(cold))
         _start_node()
         return False
     if address is not None:
@@ -326,7 +328,7 @@ def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
     if recorded is not None and recorded.lives:
         system.join(recorded)
         return False
-    data_format.check(path, system.absolute(cold))
+    data_format.check(path, cold_location.absolute(cold))
     directory = DataDirectory(path)
     directory.own()
     process.owned = directory
@@ -346,7 +348,7 @@ def _start_node() -> None:
 def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:
     """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
     if process.node is None:  # otherwise it was checked before the node started
-        data_format.check(path, system.absolute(cold))
+        data_format.check(path, cold_location.absolute(cold))
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if process.owned is None:
         with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):

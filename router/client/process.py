@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from raylite.actors.cluster import nodes, system
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.local.system import LocalSystem
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.regions import Given
 from raylite.policies.system import Settings

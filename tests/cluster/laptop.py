@@ -14,8 +14,9 @@ from tests.cluster.cold_reading import cold_rows
 
 import raylite
 from raylite.actors.cluster import nodes, ray_private, system
+from raylite.actors.platform.paths import data_directory
 
-DATA = system.data_directory(None)
+DATA = data_directory(None)
 
 
 def ip(arguments):

@@ -11,9 +11,10 @@ PROGRAM = """
 import subprocess, sys
 import raylite
 from raylite.actors.cluster import system
+from raylite.actors.platform.paths import data_directory
 
 raylite.connect("shop", create=True)
-print("token:", repr(system.read_cluster_file(system.data_directory(None)).token), flush=True)
+print("token:", repr(system.read_cluster_file(data_directory(None)).token), flush=True)
 subprocess.run([sys.executable, "-m", "raylite.router.cli.main", "list"], check=True)
 """
 

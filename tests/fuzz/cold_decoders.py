@@ -12,7 +12,6 @@ from tests.fuzz.storage_decoders import MEMBERS
 from tests.unit.actors.cold.test_manifest import FORKED
 from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore, new_run
 
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file, write_cluster_file
 from raylite.actors.cold import codec, marker
 from raylite.actors.cold.manifest import MAGIC as MANIFEST_MAGIC
@@ -24,6 +23,7 @@ from raylite.actors.cold.snapshot import read_chunk, write_snapshot
 from raylite.actors.core.chunk import Header, Kind, Pages, encode
 from raylite.actors.follower.ownership import Owner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from tests.cluster.test_restart import cluster_of, family, keep, raylite
 
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.router.cli.cluster import remove_left_over
 

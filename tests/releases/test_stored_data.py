@@ -8,13 +8,13 @@ import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 
 import raylite
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import codec, copying, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import HERE
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members

@@ -6,8 +6,8 @@ from tests.cluster.cold_reading import cold_rows
 import raylite
 from raylite.actors.cluster import final_upload, nodes
 from raylite.actors.cluster.final_upload import Outcome, Report
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cluster.system import ClusterFile
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.router.client.process import process

@@ -14,7 +14,6 @@ from tests.services.local_system import LocalSystem
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.cluster import recovery
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
@@ -24,6 +23,7 @@ from raylite.actors.core.log_index import Base
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, ForeignDirectory
 from raylite.policies.quorum import Members

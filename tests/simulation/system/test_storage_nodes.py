@@ -8,9 +8,9 @@ from tests.simulation.system.helpers import insert, played, rows, until
 from tests.simulation.system.system import Beneath, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.cluster.founding import Holding
 from raylite.actors.cluster.survey import place
 from raylite.actors.ports.cluster import Survey
+from raylite.actors.startup.data_directory import Holding
 from raylite.policies.system import REGISTRY, NodeGoal
 
 UNHELD = "node-5"

@@ -14,8 +14,8 @@ from ray.exceptions import RayTaskError
 
 import raylite
 from raylite.actors.cluster import compatibility, nodes, ray_private, scheduling, system
-from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.registry.registry import Registry
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import Node, Site

@@ -14,10 +14,10 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import nodes, system
-from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cluster.system import ClusterFile, is_listening
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import Owner
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members

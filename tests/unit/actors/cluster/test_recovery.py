@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from tests.unit.cold_world import Log, new_run
 
-from raylite.actors.cluster.founding import DataDirectory, Holding
 from raylite.actors.cluster.recovery import begin, take_over, unnamed
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.follower.ownership import Owner
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import RECORD_VERSION, SystemRecord

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.cluster import nodes, ray_actors
-from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.cluster.survey import doubles, followers_of, next_number, place, without_foreign
+from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.storage_nodes import SurveyScope

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
-from raylite.actors.cluster.founding import Holding, Journal
 from raylite.actors.registry.supervision.followers import Enlistment, Surveyor
+from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import SPARE_SECONDS
 from raylite.policies.quorum import Member, Members

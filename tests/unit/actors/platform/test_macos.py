@@ -15,10 +15,10 @@ from unittest.mock import Mock, call
 import psutil
 import pytest
 
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold.folder import FolderStore
 from raylite.actors.platform import machine
 from raylite.actors.platform.kernel import macos
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.router.features.files.transfer.moving import publish
 from raylite.router.features.files.transfer.pipes import descriptor_of

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raylite.actors.cluster import system
-from raylite.actors.cluster.founding import DataDirectory
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Corrupt, Error, ParameterError
 from raylite.policies.regions import Regions

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors.cluster.founding import DataDirectory
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_existing
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
 from raylite.policies.query import Failure, from_failure

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.cluster.founding import DataDirectory, Holding
-from raylite.actors.cluster.system import cold_address
 from raylite.actors.follower.ownership import Owner
-from raylite.actors.service.service import node_directory
+from raylite.actors.platform.paths import node_directory
+from raylite.actors.startup.cold_location import cold_address
+from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import checked_retention

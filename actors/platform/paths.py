@@ -1,0 +1,21 @@
+"""Finds the data directory of this node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+
+def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
+    """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
+
+    A system with virtual regions has one node and one directory, so it ignores the variable.
+    """
+    override = "" if virtual else os.environ.get("RAYLITE_DATA", "")
+    return Path(override or data_dir).expanduser()
+
+
+def data_directory(data_dir: str | os.PathLike[str] | None) -> Path:
+    """Return the absolute path of the data directory: `data_dir`, else `RAYLITE_DATA`, else `~/.raylite`."""
+    return Path(data_dir or node_directory("~/.raylite")).expanduser().resolve()

@@ -1,0 +1,60 @@
+"""Chooses a system's cold storage when the system starts, and marks that storage as the system's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raylite.actors.cold import marker
+from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.marker import Marker
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies.errors import NotAllowed
+from raylite.policies.system import SystemRecord
+
+COLD_OFF = "off"
+
+
+def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> str:
+    """Where cold storage is from here on: as given, else as before, else in the data directory; "" if it is off.
+
+    given: a folder that every node sees, an `s3://`, `gs://` or `az://` URL, or "off". A new place is marked as this
+    system's. Raises `ParameterError`, `NotAllowed` for a copy of a system that was given no place, `ForeignDirectory`
+    if it is another's, and what the store raises.
+    """
+    address = place_of_cold(directory, given)
+    is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
+    if is_elsewhere and not given and directory.is_copy:
+        raise NotAllowed(
+            f"starting a copied data directory with the original's cold storage ({address})",
+            "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
+            "only if the original system will never run again. See docs/operations/recovery.md.",
+        )
+    if address != directory.cold() and address != COLD_OFF:
+        marker.claim(open_store(address), Marker(record.system_id, record.registry_id))
+    directory.set_cold(address)
+    return "" if address == COLD_OFF else address
+
+
+def check_unclaimed(address: str) -> None:
+    """A new system gets a new place, and nothing is written for it before that is certain: raises `NotAllowed`."""
+    owner = None if address == COLD_OFF else marker.owner(open_store(address))
+    if owner is not None:
+        raise NotAllowed(
+            f"creating a new system with the cold storage of system {owner.system_id} ({address})",
+            "Pass an unused path or URL with --cold. To rebuild the old system from its cold storage, "
+            "run `raylite recover` instead.",
+        )
+
+
+def place_of_cold(directory: DataDirectory, given: str) -> str:
+    """Where cold storage is to be: as given, else as before, else in the data directory."""
+    return absolute(given) or directory.cold() or str(directory.path / "cold")
+
+
+def absolute(address: str) -> str:
+    """The same place, whatever the working directory is."""
+    return (
+        address
+        if address in ("", COLD_OFF) or "://" in address
+        else str(Path(address).expanduser().resolve())
+    )

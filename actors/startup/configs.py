@@ -1,0 +1,33 @@
+"""The directories and configurations with which every cluster starts followers, replicas and the registry."""
+
+from __future__ import annotations
+
+import os
+
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.quorum import Members
+from raylite.policies.system import (
+    REGISTRY_DATABASE,
+    PrimaryConfig,
+    ReplicaConfig,
+    copy_directory,
+    follower_number,
+)
+
+
+def follower_directory(follower: str) -> str:
+    """Return the directory of the named follower, relative to its node's data directory."""
+    return os.path.join("followers", str(follower_number(follower)))
+
+
+def registry_config(registry_id: str, members: Members, region: str) -> PrimaryConfig:
+    """Return the configuration of the catalogue's primary, which runs in the registry actor."""
+    return PrimaryConfig(
+        registry_id, REGISTRY_DATABASE, members, region, copy_directory(registry_id, "primary")
+    )
+
+
+def replica_config(entry: DatabaseEntry, region: str) -> ReplicaConfig:
+    """Return the configuration of a database's dedicated replica in a region."""
+    directory = copy_directory(entry.database_id, f"replica-{region}")
+    return ReplicaConfig(entry.database_id, entry.name, region, directory)

@@ -1,0 +1,34 @@
+"""Checks this machine's ports and disk before a system starts."""
+
+from __future__ import annotations
+
+import warnings
+
+from raylite.actors.platform.paths import node_directory
+from raylite.actors.storage.mounts import network_file_system, network_warning
+from raylite.actors.stream import ports
+from raylite.policies.port_range import PORTS_TO_START, parse_port_range
+from raylite.policies.system import Settings
+
+
+def check_process(settings: Settings, host: str) -> None:
+    """Check a system whose actors all listen on `host`, an address of this machine.
+
+    Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
+    """
+    directory, kind = inspect_machine(settings, host)
+    if kind:
+        warn_of_network_disk(directory, kind)
+
+
+def inspect_machine(settings: Settings, host: str) -> tuple[str, str]:
+    """Return the data directory and its network file system, or "". Raise `Unreachable` if too few ports are free."""
+    if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
+        ports.check_free(host, allowed, PORTS_TO_START)
+    directory = node_directory(settings.data_dir, settings.virtual)
+    return str(directory), network_file_system(directory)
+
+
+def warn_of_network_disk(directory: str, kind: str) -> None:
+    """Warn that a data directory is on a network file system of this type."""
+    warnings.warn(network_warning(directory, kind), RuntimeWarning, stacklevel=3)
