@@ -33,14 +33,14 @@ class GatewayDatabases:
 
     async def find(self, name: str) -> Target:
         """Return the database with this name or id. Only a database without a cached route needs a lookup."""
-        known = self._runtime.routing.known(name) or await self._learn(name)
+        known = self._runtime.routing.known(name) or await self._lookup_and_cache(name)
         return Target(self._router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
         """Return the id of the database with this name or id. Raises `DatabaseNotFound` or `Unreachable`."""
-        return (self._runtime.routing.known(name) or await self._learn(name)).database_id
+        return (self._runtime.routing.known(name) or await self._lookup_and_cache(name)).database_id
 
-    async def _learn(self, name: str) -> DatabaseEntry:
+    async def _lookup_and_cache(self, name: str) -> DatabaseEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
         entry = await self.lookup(name)
         self._runtime.routing.remember(entry)

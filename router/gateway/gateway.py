@@ -44,10 +44,10 @@ class Gateway:
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
         self.name, self.listen, self.settings = name, listen, settings
         log.keep(node_directory(settings.data_dir, settings.virtual) / "logs", name)
-        self._decided = asyncio.Event()
+        self._listen_attempted = asyncio.Event()
         self._problem = ""
         self._server: uvicorn.Server | None = None
-        self._work = asyncio.get_running_loop().create_task(self._run())
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def up(self, listen: Listen) -> str:
         """Wait until the gateway listens, and return its URL.
@@ -61,10 +61,10 @@ class Gateway:
             )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.START_SECONDS / 2):
-                await self._decided.wait()
+                await self._listen_attempted.wait()
         if self._problem:
             raise Unreachable(self.name, self._problem, _LISTEN_ADVICE)
-        if not self._decided.is_set():
+        if not self._listen_attempted.is_set():
             raise Unreachable(self.name, f"the gateway did not start within {limits.START_SECONDS / 2:g} s")
         return self.url
 
@@ -80,8 +80,8 @@ class Gateway:
         if self._server is not None:
             self._server.should_exit = True
         else:
-            self._work.cancel()
-        await asyncio.wait([self._work], timeout=limits.DRAIN_SECONDS)
+            self._task.cancel()
+        await asyncio.wait([self._task], timeout=limits.DRAIN_SECONDS)
 
     async def hand_over(self, node: str) -> None:
         """Drain, because this node is being drained. Start a successor on `node` if no other gateway has the port."""
@@ -98,26 +98,26 @@ class Gateway:
 
     async def status(self) -> ActorStatus:
         """Return the gateway's state, and the reason if it cannot listen."""
-        serves = self._server is not None and self._server.started
-        state = "draining" if self._drains else "serving" if serves else "starting"
+        is_serving = self._server is not None and self._server.started
+        state = "draining" if self._is_draining else "serving" if is_serving else "starting"
         problems = (f"{self._problem}. {_LISTEN_ADVICE}",) if self._problem else ()
         return ActorStatus(self.name, "gateway", self.listen.region, os.getpid(), state, problems=problems)
 
     @property
-    def _drains(self) -> bool:
+    def _is_draining(self) -> bool:
         return self._server is not None and self._server.should_exit
 
     async def _run(self) -> None:
         while True:
             try:
-                with _bound(self.listen) as bound:
+                with _listening_socket(self.listen) as bound:
                     self._problem = ""
                     await self._serve(bound)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error
                 self._problem = f"the gateway cannot listen at {self.url}: {reason}"
-                self._decided.set()
+                self._listen_attempted.set()
             await asyncio.sleep(limits.LOOK_SECONDS)
 
     async def _serve(self, bound: socket.socket) -> None:
@@ -132,12 +132,12 @@ class Gateway:
             spool,
             rate=listen.rate,
             authorizer=anyone,
-            is_stopping=lambda: self._drains,
+            is_stopping=lambda: self._is_draining,
         ) as application:
             configuration = _configuration(application, listen)
             configuration.load()
             self._server = uvicorn.Server(configuration)
-            self._decided.set()
+            self._listen_attempted.set()
             await self._server.serve(sockets=[bound])
 
 
@@ -153,7 +153,7 @@ def _configuration(application: ASGIApp, listen: Listen) -> uvicorn.Config:
     )
 
 
-def _bound(listen: Listen) -> socket.socket:
+def _listening_socket(listen: Listen) -> socket.socket:
     """Return a listening socket. Raises `OSError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     return socket.create_server((listen.host, listen.port), family=family, backlog=_BACKLOG)
@@ -178,15 +178,18 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     if listen.region:
         await check_region(settings, listen.region)
     chosen = await asked(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
-    return [await gateways.start(Gateway, node.id, _on(node, listen, settings), settings) for node in chosen]
+    return [
+        await gateways.start(Gateway, node.id, _listen_for_node(node, listen, settings), settings)
+        for node in chosen
+    ]
 
 
 async def stop(port: int, *, every_node: bool = False) -> list[str]:
     """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
     own = {gateways.gateway_name(node.id, port) for node in await _nodes(every_node=every_node)}
-    found = [one for one in await gateways.all_names() if one in own]
-    await asyncio.gather(*map(gateways.stop, found))
-    return found
+    running = [one for one in await gateways.all_names() if one in own]
+    await asyncio.gather(*map(gateways.stop, running))
+    return running
 
 
 async def _nodes(*, every_node: bool) -> Sequence[Node]:
@@ -195,7 +198,7 @@ async def _nodes(*, every_node: bool) -> Sequence[Node]:
     return alive if every_node else [one for one in alive if one.id == own]
 
 
-def _on(node: Node, listen: Listen, settings: Settings) -> Listen:
+def _listen_for_node(node: Node, listen: Listen, settings: Settings) -> Listen:
     own = settings.virtual[0] if settings.virtual else node.region
     return msgspec.structs.replace(listen, region=listen.region or own)
 

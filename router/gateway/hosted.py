@@ -22,7 +22,7 @@ from raylite.actors.service.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.system import REGISTRY, Settings
-from raylite.policies.tokens import Scope as May
+from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
 from raylite.router.client.regions import check_region
@@ -31,7 +31,7 @@ from raylite.router.gateway.databases import GatewayDatabases
 from raylite.router.http.application import application
 from raylite.router.http.gate import Gate
 from raylite.router.http.ports import AnyoneMay, Authorizer, authorize
-from raylite.router.http.reading import bearer
+from raylite.router.http.reading import bearer_token
 from raylite.router.http.tokens import TokenAuthorizer
 
 
@@ -60,28 +60,30 @@ async def hosted(
     """
     runtime = Runtime(settings)
     databases = GatewayDatabases(runtime, region)
-    async with AsyncExitStack() as undo:
-        undo.push_async_callback(runtime.close)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(runtime.close)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(_tokens, databases.database_id)
-            undo.push_async_callback(_ended, asyncio.create_task(tokens.follow()))
-        made = application(databases, authorizer, databases, spool, is_stopping)
-        await undo.enter_async_context(made.router.lifespan_context(made))
-        made.add_api_route("/health", _health, include_in_schema=False)
+            authorizer = tokens = TokenAuthorizer(_fetch_tokens, databases.database_id)
+            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(tokens.refresh_forever()))
+        app = application(databases, authorizer, databases, spool, is_stopping)
+        await stack.enter_async_context(app.router.lifespan_context(app))
+        app.add_api_route("/health", _health, include_in_schema=False)
 
         async def ready() -> Response:
             return JSONResponse({"ready": runtime.routing.follows}, 200 if runtime.routing.follows else 503)
 
         async def metrics(request: Request) -> Response:
-            if await authorize(authorizer, bearer(request), May.READ, "") is None:
+            if await authorize(authorizer, bearer_token(request), TokenScope.READ, "") is None:
                 return PlainTextResponse(
                     "/metrics requires a token with read access to all databases.\n", 401
                 )
-            return PlainTextResponse(exposition(await _metrics()), media_type="text/plain; version=0.0.4")
+            return PlainTextResponse(
+                exposition(await _collect_metrics()), media_type="text/plain; version=0.0.4"
+            )
 
-        made.add_api_route("/ready", ready, include_in_schema=False)
-        made.add_api_route("/metrics", metrics, include_in_schema=False)
-        yield Gate(made, rate, local=isinstance(authorizer, AnyoneMay))
+        app.add_api_route("/ready", ready, include_in_schema=False)
+        app.add_api_route("/metrics", metrics, include_in_schema=False)
+        yield Gate(app, rate, local=isinstance(authorizer, AnyoneMay))
 
 
 def own_application(
@@ -111,8 +113,8 @@ def own_application(
         with TemporaryDirectory(prefix="raylite-http-") as spool:
             async with hosted(
                 settings, where, Path(spool) / "files", rate=rate, authorizer=authorizer
-            ) as made:
-                served.append(made)
+            ) as app:
+                served.append(app)
                 yield
                 served.clear()
 
@@ -122,15 +124,17 @@ def own_application(
     return Starlette(routes=[Mount("/", app=serve)], lifespan=lifespan)
 
 
-async def _tokens() -> list[Token]:
+async def _fetch_tokens() -> list[Token]:
     return await remote(Registry, handles.call, REGISTRY).tokens()
 
 
-async def _metrics() -> list[Metric]:
+async def _collect_metrics() -> list[Metric]:
     """Collect the metrics of all actors that respond."""
     overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
-    asked = [remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors]
-    answers = await asyncio.gather(*asked, return_exceptions=True)
+    requests = [
+        remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors
+    ]
+    answers = await asyncio.gather(*requests, return_exceptions=True)
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
 
 
@@ -147,6 +151,6 @@ async def _health(_: Request) -> Response:
     return JSONResponse({"alive": True})
 
 
-async def _ended(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

@@ -23,7 +23,7 @@ from raylite.policies.tokens import (
     token_name,  # fmt: skip
 )
 
-_SINGLE_LOOKUPS = 100
+_MAX_SINGLE_LOOKUPS = 100
 """For more databases than this, reading the catalogue in pages takes fewer calls."""
 
 _DAY_US = 86_400 * 1_000_000
@@ -85,7 +85,7 @@ async def revoke(name: str) -> None:
 async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
     """Return the names of the tokens' databases, by id. A deleted database is left out."""
     ids = sorted({one.database_id for one in tokens if one.database_id})
-    if len(ids) > _SINGLE_LOOKUPS:
+    if len(ids) > _MAX_SINGLE_LOOKUPS:
         return {one.database_id: one.name for one in await list_databases(handles.call)}
     names: dict[str, str] = {}
     for database_id in ids:

@@ -18,22 +18,22 @@ from starlette.routing import Match, Route
 from starlette.types import Receive, Scope, Send
 
 from raylite.router.http.binding import Binding
-from raylite.router.http.counts import Counts
-from raylite.router.http.directory import Directory
+from raylite.router.http.counts import QueryStats
+from raylite.router.http.directory import DatabaseRoutes
 from raylite.router.http.endpoints import Endpoints
-from raylite.router.http.envelope import failed
+from raylite.router.http.envelope import error_response
 from raylite.router.http.event_stream import Streams
 from raylite.router.http.events import EventRoutes
-from raylite.router.http.exports import Exports
-from raylite.router.http.graphql import Graphql
+from raylite.router.http.exports import ExportRoutes
+from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import Guard
-from raylite.router.http.imports import Imports
+from raylite.router.http.imports import ImportRoutes
 from raylite.router.http.jobs import Spool
 from raylite.router.http.ports import Authorizer, Databases, Management
-from raylite.router.http.queries import Queries
-from raylite.router.http.time_travel import TimeTravel
+from raylite.router.http.queries import QueryRoutes
+from raylite.router.http.time_travel import TimeTravelRoutes
 
-_ABOUT: Final = (
+_DESCRIPTION: Final = (
     "raylite's implementation of Cloudflare's REST API for D1. The `x-d1-bookmark` header runs a query in a session. "
     "After status 400, 401, 403 or 404, nothing was applied. After 429 or 503, the request was not run and is safe to "
     "retry. After 424, the request may have taken effect, so check whether it did before you retry it."
@@ -48,14 +48,14 @@ class Application(FastAPI):
             not need.
     """
 
-    first: Sequence[Route] = ()
+    fast_routes: Sequence[Route] = ()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
-        for route in self.first if scope["type"] == "http" else ():
-            match, found = route.matches(scope)
+        for route in self.fast_routes if scope["type"] == "http" else ():
+            match, child_scope = route.matches(scope)
             if match is Match.FULL:
-                await route.handle({**scope, **found}, receive, send)
+                await route.handle({**scope, **child_scope}, receive, send)
                 return
         await super().__call__(scope, receive, send)
 
@@ -63,8 +63,8 @@ class Application(FastAPI):
         """Return the OpenAPI document, without FastAPI's 422 responses."""
         document = super().openapi()
         for methods in document["paths"].values():
-            for one in methods.values():
-                one["responses"].pop("422", None)
+            for operation in methods.values():
+                operation["responses"].pop("422", None)
         return document
 
 
@@ -90,28 +90,30 @@ def application(
         is_stopping: Ends event streams early once it returns true. A server waits for open responses before
             it ends the lifespan.
     """
-    counts = Counts()
-    rest = Rest(databases, authorizer, management, counts, spool, is_stopping)
+    stats = QueryStats()
+    rest = RestApi(databases, authorizer, management, stats, spool, is_stopping)
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncGenerator[None]:
         yield
         await rest.close()
 
-    made = Application(title="raylite", description=_ABOUT, docs_url=None, redoc_url=None, lifespan=lifespan)
-    made.include_router(rest.router)
-    made.first = Binding(databases, authorizer, counts).routes()
-    made.router.routes.extend(made.first)
-    made.add_exception_handler(HTTPException, _unrouted)
-    return made
+    app = Application(
+        title="raylite", description=_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
+    )
+    app.include_router(rest.router)
+    app.fast_routes = Binding(databases, authorizer, stats).routes()
+    app.router.routes.extend(app.fast_routes)
+    app.add_exception_handler(HTTPException, _routing_error_response)
+    return app
 
 
-async def _unrouted(request: Request, error: Exception) -> Response:
+async def _routing_error_response(request: Request, error: Exception) -> Response:
     """Respond to an unknown path, or to a method that the path does not support."""
-    return failed(error)
+    return error_response(error)
 
 
-class Rest:
+class RestApi:
     """All endpoints of Cloudflare's REST API for D1. An instance belongs to one event loop."""
 
     def __init__(
@@ -119,23 +121,23 @@ class Rest:
         databases: Databases,
         authorizer: Authorizer,
         management: Management,
-        counts: Counts,
-        folder: Path,
+        stats: QueryStats,
+        spool_dir: Path,
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard, self._spool = Guard(authorizer), Spool(folder)
-        self._exports = Exports(management, guard, self._spool)
-        self._imports = Imports(management, guard, self._spool)
+        guard, self._spool = Guard(authorizer), Spool(spool_dir)
+        self._exports = ExportRoutes(management, guard, self._spool)
+        self._imports = ImportRoutes(management, guard, self._spool)
         endpoints = Endpoints(guard)
-        Directory(management).add_to(endpoints)
-        Queries(databases, authorizer, counts).add_to(endpoints)
+        DatabaseRoutes(management).register(endpoints)
+        QueryRoutes(databases, authorizer, stats).register(endpoints)
         streams = Streams(lambda: self._is_closed or is_stopping())
-        EventRoutes(databases, authorizer, counts, streams).add_to(endpoints)
-        TimeTravel(management).add_to(endpoints)
-        self._exports.add_to(endpoints)
-        self._imports.add_to(endpoints)
-        Graphql(management, guard, counts).add_to(endpoints)
+        EventRoutes(databases, authorizer, stats, streams).register(endpoints)
+        TimeTravelRoutes(management).register(endpoints)
+        self._exports.register(endpoints)
+        self._imports.register(endpoints)
+        GraphqlRoutes(management, guard, stats).register(endpoints)
         self.router: APIRouter = endpoints.router
 
     async def close(self) -> None:

@@ -22,26 +22,37 @@ from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
-from raylite.router.http.conversation import Conversation, entries, failure, weight
-from raylite.router.http.counts import Counts
-from raylite.router.http.error_text import Refused, query_error_text
-from raylite.router.http.ports import Authorizer, Databases, Target, leave_to_query
-from raylite.router.http.reading import Rejected, aside, bearer, body_of, unless_left
-from raylite.router.http.requests import decoded
+from raylite.router.http.conversation import (
+    RequestSession,
+    estimate_response_bytes,
+    failure_body,
+    format_results,
+)
+from raylite.router.http.counts import QueryStats
+from raylite.router.http.error_text import RefusedQuery, query_error_text
+from raylite.router.http.ports import Authorizer, Databases, Target, authorize_query
+from raylite.router.http.reading import (
+    RejectedRequest,
+    bearer_token,
+    cancel_on_disconnect,
+    read_body,
+    run_off_loop_if_large,
+)
+from raylite.router.http.requests import decode_request
 
-TOKEN: Final = "x-cf-d1-session-commit-token"
-DATABASE: Final = "x-d1-database-id"
+SESSION_HEADER: Final = "x-cf-d1-session-commit-token"
+DATABASE_HEADER: Final = "x-d1-database-id"
 _ACTIONS: Final = ("query", "execute", "dump")
-_FRAMED: Final = "mf-url"
-_FRAMED_HEADER: Final = "mf-header-"
-_DUMP: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
-_DENIED: Final = (
+_MINIFLARE_URL_HEADER: Final = "mf-url"
+_MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
+_DUMP_UNSUPPORTED: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
+_ACCESS_DENIED: Final = (
     "the API token is missing, is invalid, or does not permit access to this database. Nothing was run. "
     "Send a valid token in the header `Authorization: Bearer TOKEN`."
 )
 
 
-class Call(msgspec.Struct, frozen=True):
+class BindingRequest(msgspec.Struct, frozen=True):
     """What a binding's request asks for.
 
     Attributes:
@@ -51,15 +62,15 @@ class Call(msgspec.Struct, frozen=True):
     """
 
     action: str
-    form: str
+    results_format: str
     token: str | None
 
 
 class Binding:
     """The routes of the D1 binding's protocol, as an ASGI application."""
 
-    def __init__(self, databases: Databases, authorizer: Authorizer, counts: Counts) -> None:
-        self._databases, self._authorizer, self._counts = databases, authorizer, counts
+    def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
+        self._databases, self._authorizer, self._stats = databases, authorizer, stats
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
@@ -73,74 +84,78 @@ class Binding:
 
     async def _serve(self, request: Request) -> Response:
         try:
-            call = call_of(request)
-            target, may_write = await self._target(request)
-            body = await body_of(request)
-            return await self._answer(request, call, target, body, may_write=may_write)
-        except Rejected as rejected:
-            return _json(failure(rejected.text), rejected.status)
+            call = parse_binding_request(request)
+            target, may_write = await self._authorized_target(request)
+            body = await read_body(request)
+            return await self._run_statements(request, call, target, body, may_write=may_write)
+        except RejectedRequest as rejected:
+            return _json_response(failure_body(rejected.text), rejected.status)
 
-    async def _target(self, request: Request) -> tuple[Target, bool]:
+    async def _authorized_target(self, request: Request) -> tuple[Target, bool]:
         """Return the request's database, and whether the client may write to it."""
-        name = request.path_params.get("database") or request.headers.get(DATABASE, "")
+        name = request.path_params.get("database") or request.headers.get(DATABASE_HEADER, "")
         try:
-            leave, may_write = await leave_to_query(self._authorizer, bearer(request), name)
+            leave, may_write = await authorize_query(self._authorizer, bearer_token(request), name)
             if leave is None:
-                raise Rejected(401, _DENIED)
+                raise RejectedRequest(401, _ACCESS_DENIED)
             return await self._databases.find(leave.database), may_write
         except (DatabaseNotFound, InvalidName) as error:
-            raise Rejected(404, str(error)) from error
+            raise RejectedRequest(404, str(error)) from error
         except Error as error:
-            raise Rejected(error.http_status, str(error)) from error
+            raise RejectedRequest(error.http_status, str(error)) from error
 
-    async def _answer(
-        self, request: Request, call: Call, target: Target, body: bytes, *, may_write: bool
+    async def _run_statements(
+        self, request: Request, call: BindingRequest, target: Target, body: bytes, *, may_write: bool
     ) -> Response:
         if call.action == "dump":
-            return _json(failure(_DUMP), 501)
+            return _json_response(failure_body(_DUMP_UNSUPPORTED), 501)
         try:
-            groups, several = await aside(partial(decoded, body), len(body))
-            conversation = Conversation(target, call.token, may_write=may_write)
-        except Refused as refused:
-            return _json(failure(str(refused)))
+            groups, is_array = await run_off_loop_if_large(partial(decode_request, body), len(body))
+            request_session = RequestSession(target, call.token, may_write=may_write)
+        except RefusedQuery as refused:
+            return _json_response(failure_body(str(refused)))
         except Error as error:
-            return _json(failure(query_error_text(error)))
+            return _json_response(failure_body(query_error_text(error)))
         try:
-            asked = await unless_left(request, conversation.ask(groups))
+            asked = await cancel_on_disconnect(request, request_session.run(groups))
         except Error as error:
-            return _json(failure(query_error_text(error)), token=conversation.bookmark)
+            return _json_response(failure_body(query_error_text(error)), token=request_session.bookmark)
         statements = [statement for group in groups for statement in group.statements]
-        self._counts.add(target.database_id, statements, asked.answer.results)
-        token = conversation.bookmark
+        self._stats.add(target.database_id, statements, asked.answer.results)
+        token = request_session.bookmark
 
         def answer() -> Response:
-            found = entries(asked, groups, call.form)
-            return _json(found if several else found[0], token=token)
+            results = format_results(asked, groups, call.results_format)
+            return _json_response(results if is_array else results[0], token=token)
 
-        return await aside(answer, weight(asked))
+        return await run_off_loop_if_large(answer, estimate_response_bytes(asked))
 
 
-def call_of(request: Request) -> Call:
-    """Parse a request's path and headers. Raises `Rejected` if they are invalid.
+def parse_binding_request(request: Request) -> BindingRequest:
+    """Parse a request's path and headers. Raises `RejectedRequest` if they are invalid.
 
     miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
     """
-    framed = request.headers.get(_FRAMED)
+    miniflare_url = request.headers.get(_MINIFLARE_URL_HEADER)
     path, parameters = request.scope["path"], request.scope["query_string"].decode("latin-1")
-    if framed is not None:
+    if miniflare_url is not None:
         try:
-            path, parameters = urlsplit(framed)[2:4]
+            path, parameters = urlsplit(miniflare_url)[2:4]
         except ValueError as error:
-            raise Rejected(400, f"the MF-URL header is not a valid URL: {error}. Nothing was run.") from error
+            raise RejectedRequest(
+                400, f"the MF-URL header is not a valid URL: {error}. Nothing was run."
+            ) from error
     action = path.rpartition("/")[2]
     if action not in _ACTIONS:
-        raise Rejected(
+        raise RejectedRequest(
             404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
         )
-    token = request.headers.get(TOKEN if framed is None else _FRAMED_HEADER + TOKEN)
-    return Call(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
+    token = request.headers.get(
+        SESSION_HEADER if miniflare_url is None else _MINIFLARE_HEADER_PREFIX + SESSION_HEADER
+    )
+    return BindingRequest(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
 
 
-def _json(content: object, status: int = 200, token: str = "") -> Response:
-    headers = {TOKEN: token} if token else {}
+def _json_response(content: object, status: int = 200, token: str = "") -> Response:
+    headers = {SESSION_HEADER: token} if token else {}
     return Response(msgspec.json.encode(content), status, headers, "application/json")

@@ -13,10 +13,10 @@ from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY, SessionState, 
 from raylite.router.execution.results import Asked
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import Target
-from raylite.router.http.requests import Group
+from raylite.router.http.requests import StatementGroup
 
 
-class Conversation:
+class RequestSession:
     """A session that lasts for one HTTP request.
 
     Args:
@@ -30,15 +30,15 @@ class Conversation:
 
     def __init__(self, target: Target, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session = constraint is not None
-        self._asker = session_of(target, constraint, Dialect.D1, may_write=may_write)
+        self._asker = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
-    async def ask(self, groups: Sequence[Group]) -> Asked:
+    async def run(self, groups: Sequence[StatementGroup]) -> Asked:
         """Run the statements in one transaction, or a lone statement without one.
 
         Raises the query's error.
         """
         statements = tuple([statement for group in groups for statement in group.statements])
-        mode = Mode.RUN if len(statements) == 1 and not _may_keep_rows(statements[0]) else Mode.BATCH
+        mode = Mode.RUN if len(statements) == 1 and not _may_use_or_fail(statements[0]) else Mode.BATCH
         return await self._asker.ask(mode, statements, None)
 
     @property
@@ -53,14 +53,16 @@ class Conversation:
         return FIRST_PRIMARY if self._asker.doubts else self._asker.state.text
 
 
-def session_of(target: Target, constraint: str | None, dialect: Dialect, *, may_write: bool) -> SessionAsker:
-    """Return the session of one request. See `Conversation` for the arguments and errors."""
+def open_session(
+    target: Target, constraint: str | None, dialect: Dialect, *, may_write: bool
+) -> SessionAsker:
+    """Return the session of one request. See `RequestSession` for the arguments and errors."""
     seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
-    state = _state(constraint)
+    state = _initial_state(constraint)
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
-def _may_keep_rows(statement: Statement) -> bool:
+def _may_use_or_fail(statement: Statement) -> bool:
     """Return whether the statement may use OR FAIL.
 
     After a failure, SQLite keeps the rows that such a statement has already changed, but D1 keeps none.
@@ -68,7 +70,7 @@ def _may_keep_rows(statement: Statement) -> bool:
     return "FAIL" in statement.sql.upper()
 
 
-def _state(constraint: str | None) -> SessionState:
+def _initial_state(constraint: str | None) -> SessionState:
     if constraint is None:
         return PRIMARY_ONLY
     return begin(constraint.strip()) if constraint.strip() else begin()
@@ -76,81 +78,85 @@ def _state(constraint: str | None) -> SessionState:
 
 ROWS_AND_COLUMNS: Final = "ROWS_AND_COLUMNS"
 
-Cell = None | int | float | str | list[int] | msgspec.Raw
-_NUMBERS: Final = [b"%d," % one for one in range(256)]
-_PART_BYTES: Final = 64 << 10
-_MANY_BYTES: Final = 80_000
+JsonValue = None | int | float | str | list[int] | msgspec.Raw
+_BYTES_AS_JSON: Final = [b"%d," % one for one in range(256)]
+_BLOB_CHUNK_BYTES: Final = 64 << 10
+_LARGE_RESULT_BYTES: Final = 80_000
 
 
-def weight(asked: Asked) -> int:
+def estimate_response_bytes(asked: Asked) -> int:
     """Estimate the size of a query's JSON response.
 
     For a result with many cells, the values are not inspected.
     """
     results = asked.answer.results
-    named = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
-    if named > _MANY_BYTES:
-        return named
-    return named + sum(
+    name_bytes = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
+    if name_bytes > _LARGE_RESULT_BYTES:
+        return name_bytes
+    return name_bytes + sum(
         len(value) for one in results for row in one.rows for value in row if isinstance(value, str | bytes)
     )
 
 
-def entries(asked: Asked, groups: Sequence[Group], form: str) -> list[dict[str, object]]:
+def format_results(
+    asked: Asked, groups: Sequence[StatementGroup], results_format: str
+) -> list[dict[str, object]]:
     """Return one D1 result for each group, with the rows of its last statement and the changes of all."""
-    found: list[dict[str, object]] = []
+    formatted: list[dict[str, object]] = []
     begin = 0
     for one in groups:
         end = begin + len(one.statements)
         results = asked.answer.results[begin:end]
-        meta = _meta(asked.answer, results, asked.attempts)
-        found.append({"success": True, "results": _results(results[-1], form), "meta": meta})
+        meta = _format_meta(asked.answer, results, asked.attempts)
+        formatted.append(
+            {"success": True, "results": _format_rows(results[-1], results_format), "meta": meta}
+        )
         begin = end
-    return found
+    return formatted
 
 
-def failure(text: str) -> dict[str, object]:
+def failure_body(text: str) -> dict[str, object]:
     """Return the response body for a failed statement or batch. The binding reads only `error`."""
     return {"success": False, "error": text}
 
 
-def _results(rows: Rows, form: str) -> object:
-    cells = [[cell(one) for one in row] for row in rows.rows]
-    if form == ROWS_AND_COLUMNS:
+def _format_rows(rows: Rows, results_format: str) -> object:
+    cells = [[json_value(one) for one in row] for row in rows.rows]
+    if results_format == ROWS_AND_COLUMNS:
         return {"columns": rows.columns, "rows": cells}
     return [dict(zip(rows.columns, row, strict=True)) for row in cells]
 
 
-def cell(value: Value) -> Cell:
+def json_value(value: Value) -> JsonValue:
     """Return a SQLite value in its JSON form, in which a blob is an array of numbers.
 
     A long blob is encoded here, because a Python list would need eight times its size in memory.
     """
     if not isinstance(value, bytes):
         return value
-    if len(value) <= _PART_BYTES:
+    if len(value) <= _BLOB_CHUNK_BYTES:
         return list(value)
     text = bytearray(b"[")
-    for at in range(0, len(value), _PART_BYTES):
-        text += b"".join([_NUMBERS[one] for one in value[at : at + _PART_BYTES]])
+    for at in range(0, len(value), _BLOB_CHUNK_BYTES):
+        text += b"".join([_BYTES_AS_JSON[one] for one in value[at : at + _BLOB_CHUNK_BYTES]])
     text[-1:] = b"]"
     return msgspec.Raw(text)
 
 
-def _meta(answer: Answer, results: Sequence[Rows], attempts: int) -> dict[str, object]:
-    each = [one.meta for one in results]
-    duration = sum(one.duration_ms for one in each)
+def _format_meta(answer: Answer, results: Sequence[Rows], attempts: int) -> dict[str, object]:
+    metas = [one.meta for one in results]
+    duration = sum(one.duration_ms for one in metas)
     return {
         "served_by": answer.served_by,
         "served_by_region": answer.region.upper(),
         "served_by_primary": answer.primary,
         "timings": {"sql_duration_ms": duration},
         "duration": duration,
-        "changes": sum(one.changes for one in each),
-        "last_row_id": each[-1].last_row_id,
-        "changed_db": any(one.changed_db for one in each),
-        "size_after": each[-1].size_after,
-        "rows_read": each[-1].rows_read or 0,
-        "rows_written": each[-1].rows_written or 0,
+        "changes": sum(one.changes for one in metas),
+        "last_row_id": metas[-1].last_row_id,
+        "changed_db": any(one.changed_db for one in metas),
+        "size_after": metas[-1].size_after,
+        "rows_read": metas[-1].rows_read or 0,
+        "rows_written": metas[-1].rows_written or 0,
         "total_attempts": attempts,
     }

@@ -19,7 +19,7 @@ from raylite.policies.query import Rows, Statement
 HOUR_SECONDS: Final = 3600
 
 
-class Counted(msgspec.Struct, frozen=True):
+class QueryTotals(msgspec.Struct, frozen=True):
     """Totals over the runs of a statement. `writes` counts the runs that changed the database."""
 
     runs: int = 0
@@ -29,60 +29,64 @@ class Counted(msgspec.Struct, frozen=True):
     rows_written: int = 0
     rows_returned: int = 0
 
-    def __add__(self, other: Counted) -> Counted:
+    def __add__(self, other: QueryTotals) -> QueryTotals:
         pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
-        return Counted(*[mine + theirs for mine, theirs in pairs])
+        return QueryTotals(*[mine + theirs for mine, theirs in pairs])
 
 
-Key = tuple[str, int, str]
+StatsKey = tuple[str, int, str]
 """A database id, the start of an hour as Unix time, and the SQL."""
 
 
-class Counts:
+class QueryStats:
     """A bounded table of query statistics. `now` returns the Unix time in seconds."""
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self._now = now
-        self._held: OrderedDict[Key, Counted] = OrderedDict()
+        self._totals: OrderedDict[StatsKey, QueryTotals] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
         """Record statements that have just run, with their results."""
         hour = int(self._now()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.REMEMBERED_TEXT_CHARACTERS])
-            self._held[key] = self._held.pop(key, Counted()) + _counted(rows)
-            if len(self._held) > limits.HTTP_COUNTED_TEXTS:
-                self._held.popitem(last=False)
+            self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_run(rows)
+            if len(self._totals) > limits.HTTP_COUNTED_TEXTS:
+                self._totals.popitem(last=False)
 
-    def by_text(self, database_id: str, first: float, last: float) -> dict[tuple[str, str], Counted]:
+    def by_sql(
+        self, database_id: str, start_time: float, end_time: float
+    ) -> dict[tuple[str, str], QueryTotals]:
         """Return the totals by database id and SQL, over every hour that overlaps the time range.
 
         An empty `database_id` selects all databases.
         """
-        found: dict[tuple[str, str], Counted] = {}
-        for (database, _, text), one in self._between(database_id, first, last):
-            found[database, text] = found.get((database, text), Counted()) + one
-        return found
+        totals: dict[tuple[str, str], QueryTotals] = {}
+        for (database, _, sql), one in self._between(database_id, start_time, end_time):
+            totals[database, sql] = totals.get((database, sql), QueryTotals()) + one
+        return totals
 
-    def by_hour(self, database_id: str, first: float, last: float) -> dict[int, Counted]:
+    def by_hour(self, database_id: str, start_time: float, end_time: float) -> dict[int, QueryTotals]:
         """Return the totals of each hour that overlaps the time range.
 
         An empty `database_id` selects all databases.
         """
-        found: dict[int, Counted] = {}
-        for (_, hour, _), one in self._between(database_id, first, last):
-            found[hour] = found.get(hour, Counted()) + one
-        return found
+        totals: dict[int, QueryTotals] = {}
+        for (_, hour, _), one in self._between(database_id, start_time, end_time):
+            totals[hour] = totals.get(hour, QueryTotals()) + one
+        return totals
 
-    def _between(self, database_id: str, first: float, last: float) -> Iterable[tuple[Key, Counted]]:
-        for key, one in self._held.items():
-            if database_id in ("", key[0]) and first - HOUR_SECONDS < key[1] <= last:
+    def _between(
+        self, database_id: str, start_time: float, end_time: float
+    ) -> Iterable[tuple[StatsKey, QueryTotals]]:
+        for key, one in self._totals.items():
+            if database_id in ("", key[0]) and start_time - HOUR_SECONDS < key[1] <= end_time:
                 yield key, one
 
 
-def _counted(rows: Rows) -> Counted:
+def _totals_of_run(rows: Rows) -> QueryTotals:
     meta = rows.meta
     wrote = meta.changed_db or bool(meta.rows_written)
-    return Counted(
+    return QueryTotals(
         1, int(wrote), meta.duration_ms, meta.rows_read or 0, meta.rows_written or 0, len(rows.rows)
     )

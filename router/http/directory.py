@@ -17,8 +17,8 @@ from raylite.policies.patterns import containing
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import as_text
 from raylite.router.http.endpoints import DATABASE, DATABASES, Endpoints
-from raylite.router.http.envelope import Answered, answered
-from raylite.router.http.guard import Rule
+from raylite.router.http.envelope import Answered, success_response
+from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
     Account,
     Database,
@@ -31,13 +31,13 @@ from raylite.router.http.models import (
     Update,
 )
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import new_name, plain_name, uuid_of
+from raylite.router.http.reading import new_name, normalize_database, uuid_of
 
-_TABLES: Final = (
+_COUNT_TABLES_SQL: Final = (
     "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
     f"AND {NOT_INTERNAL}"
 )
-_MEASURED: Final = frozenset({"num_tables", "file_size"})
+_FIELDS_NEEDING_QUERY: Final = frozenset({"num_tables", "file_size"})
 
 Page = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
 PerPage = Annotated[
@@ -54,24 +54,26 @@ class DatabaseList(Answered[list[DatabaseSummary]]):
     result_info: PageInfo
 
 
-class Directory:
+class DatabaseRoutes:
     """The REST endpoints that manage databases."""
 
     def __init__(self, management: Management) -> None:
         self._management = management
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Register the endpoints that manage databases."""
-        shown, seen = Answered[Database], Rule(Scope.READ)
-        updated = Rule(Scope.ADMIN, "update")
-        endpoints.add("GET", DATABASES, self.list_databases, seen, DatabaseList)
-        endpoints.add("POST", DATABASES, self.create_database, Rule(Scope.ADMIN, "create"), shown)
-        endpoints.add("GET", DATABASE, self.get_database, seen, shown)
-        endpoints.add("PUT", DATABASE, self.update_database, updated, shown)
-        endpoints.add("PATCH", DATABASE, self.edit_database, updated, shown)
-        endpoints.add("DELETE", DATABASE, self.delete_database, Rule(Scope.ADMIN, "delete"), Answered[None])
+        shown, read_rule = Answered[Database], AccessRule(Scope.READ)
+        update_rule = AccessRule(Scope.ADMIN, "update")
+        endpoints.add("GET", DATABASES, self.list_databases, read_rule, DatabaseList)
+        endpoints.add("POST", DATABASES, self.create_database, AccessRule(Scope.ADMIN, "create"), shown)
+        endpoints.add("GET", DATABASE, self.get_database, read_rule, shown)
+        endpoints.add("PUT", DATABASE, self.update_database, update_rule, shown)
+        endpoints.add("PATCH", DATABASE, self.edit_database, update_rule, shown)
         endpoints.add(
-            "POST", f"{DATABASE}/undelete", self.undelete_database, Rule(Scope.ADMIN, "undelete"), shown
+            "DELETE", DATABASE, self.delete_database, AccessRule(Scope.ADMIN, "delete"), Answered[None]
+        )
+        endpoints.add(
+            "POST", f"{DATABASE}/undelete", self.undelete_database, AccessRule(Scope.ADMIN, "undelete"), shown
         )
 
     async def list_databases(
@@ -85,7 +87,7 @@ class Directory:
         found = await self._management.page(containing(name), (page - 1) * per_page, per_page)
         shown = [_summary(one) for one in found.entries]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
-        return answered(shown, result_info=info)
+        return success_response(shown, result_info=info)
 
     async def create_database(self, request: Request, account: Account, body: NewDatabase) -> Response:
         """Create a database.
@@ -96,10 +98,10 @@ class Directory:
         if body.jurisdiction is not None:
             instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
             raise NotAllowed(f"creating a database with jurisdiction {body.jurisdiction!r}", instead)
-        hint = _region(body.primary_location_hint)
+        hint = _checked_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
-        made = await self._management.create(new_name(body.name), hint, mode)
-        return answered({**_summary(made), "created_in_region": made.region.upper()})
+        created = await self._management.create(new_name(body.name), hint, mode)
+        return success_response({**_summary(created), "created_in_region": created.region.upper()})
 
     async def get_database(self, account: Account, database: Name, fields: Fields = "") -> Response:
         """Get the details of a database.
@@ -107,15 +109,17 @@ class Directory:
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
         omit them. Requires the `read` scope.
         """
-        entry = await self._management.lookup(plain_name(database))
-        return answered(await self._shown(entry, {one.strip() for one in fields.split(",") if one.strip()}))
+        entry = await self._management.lookup(normalize_database(database))
+        return success_response(
+            await self._details(entry, {one.strip() for one in fields.split(",") if one.strip()})
+        )
 
     async def update_database(self, account: Account, database: Name, body: Update) -> Response:
         """Turn read replication on or off for a database.
 
         The body must contain `read_replication`. Requires the `admin` scope.
         """
-        return await self._replicate(database, body.read_replication.mode)
+        return await self._set_replication(database, body.read_replication.mode)
 
     async def edit_database(self, account: Account, database: Name, body: PartialUpdate) -> Response:
         """Update only the database settings that the request contains.
@@ -123,15 +127,15 @@ class Directory:
         The only setting is `read_replication`. Requires the `admin` scope.
         """
         mode = body.read_replication.mode if body.read_replication else ""
-        return await self._replicate(database, mode)
+        return await self._set_replication(database, mode)
 
     async def delete_database(self, account: Account, database: Name) -> Response:
         """Delete a database.
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await self._management.delete(plain_name(database))
-        return answered(None)
+        await self._management.delete(normalize_database(database))
+        return success_response(None)
 
     async def undelete_database(
         self, account: Account, database: Name, body: Undelete | None = None
@@ -140,20 +144,20 @@ class Directory:
 
         The recovered database has a new UUID, and its former UUID also continues to work. Requires the `admin` scope.
         """
-        wanted = new_name(body.new_name) if body and body.new_name else ""
-        return answered(_summary(await self._management.undelete(plain_name(database), wanted)))
+        name = new_name(body.new_name) if body and body.new_name else ""
+        return success_response(_summary(await self._management.undelete(normalize_database(database), name)))
 
-    async def _replicate(self, database: str, mode: str) -> Response:
-        name = plain_name(database)
+    async def _set_replication(self, database: str, mode: str) -> Response:
+        name = normalize_database(database)
         if mode:
-            return answered(_summary(await self._management.replicate(name, mode)))
-        return answered(_summary(await self._management.lookup(name)))
+            return success_response(_summary(await self._management.replicate(name, mode)))
+        return success_response(_summary(await self._management.lookup(name)))
 
-    async def _shown(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
+    async def _details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
         found = _summary(entry)
-        if not fields or fields & _MEASURED:
+        if not fields or fields & _FIELDS_NEEDING_QUERY:
             database = await self._management.open(entry.database_id)
-            counted = await database.prepare(_TABLES).all()
+            counted = await database.prepare(_COUNT_TABLES_SQL).all()
             found["num_tables"] = counted.results[0]["count(*)"]
             found["file_size"] = counted.meta.size_after
         return {key: value for key, value in found.items() if key in fields} if fields else found
@@ -170,7 +174,7 @@ def _summary(entry: DatabaseEntry) -> dict[str, Any]:
     }
 
 
-def _region(hint: str | None) -> str:
+def _checked_location_hint(hint: str | None) -> str:
     if not hint:
         return ""
     try:

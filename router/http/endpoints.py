@@ -12,14 +12,14 @@ from pydantic import BaseModel
 from starlette.responses import JSONResponse, Response
 
 from raylite.router.http.envelope import Failed
-from raylite.router.http.guard import Guard, Rule
+from raylite.router.http.guard import AccessRule, Guard
 
 BASE: Final = "/client/v4"
 DATABASES: Final = "/accounts/{account}/d1/database"
 DATABASE: Final = DATABASES + "/{database}"
 
 _BEARER: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
-_FAILURES: Final = {
+_ERROR_DESCRIPTIONS: Final = {
     400: "The request or its SQL is invalid. Nothing was applied.",
     401: "The request has no API token.",
     403: "The API token is invalid, has expired, or does not permit this request.",
@@ -32,7 +32,7 @@ _FAILURES: Final = {
     503: "The database is unavailable, or the gateway is overloaded. Nothing was run. Try again later.",
 }
 
-_BYTES: Final = {"schema": {"type": "string", "format": "binary"}}
+_BINARY_SCHEMA: Final = {"schema": {"type": "string", "format": "binary"}}
 
 Endpoint = Callable[..., Coroutine[Any, Any, Response]]
 
@@ -49,12 +49,12 @@ class Endpoints:
         method: str,
         path: str,
         endpoint: Endpoint,
-        rule: Rule,
+        rule: AccessRule,
         result: type[BaseModel] | None = None,
         *,
         signed: bool = False,
-        bytes_in: str = "",
-        bytes_out: str = "",
+        request_media_type: str = "",
+        response_media_type: str = "",
     ) -> None:
         """Register an endpoint.
 
@@ -70,11 +70,15 @@ class Endpoints:
             response_media_type: The content type of a response that is not JSON.
         """
         responses: dict[int | str, dict[str, Any]] = {
-            status: {"model": Failed, "description": text} for status, text in _FAILURES.items()
+            status: {"model": Failed, "description": text} for status, text in _ERROR_DESCRIPTIONS.items()
         }
-        if bytes_out:
-            responses[200] = {"content": {bytes_out: _BYTES}}
-        taken = {"requestBody": {"required": True, "content": {bytes_in: _BYTES}}} if bytes_in else None
+        if response_media_type:
+            responses[200] = {"content": {response_media_type: _BINARY_SCHEMA}}
+        request_body = (
+            {"requestBody": {"required": True, "content": {request_media_type: _BINARY_SCHEMA}}}
+            if request_media_type
+            else None
+        )
         summary, _, description = (inspect.getdoc(endpoint) or "").partition("\n\n")
         self.router.add_api_route(
             path,
@@ -85,7 +89,7 @@ class Endpoints:
             operation_id=endpoint.__name__,
             summary=summary,
             description=description,
-            openapi_extra=taken,
+            openapi_extra=request_body,
             responses=responses,
             dependencies=[] if signed else [Depends(_BEARER)],
             route_class_override=self._guard.route(rule),

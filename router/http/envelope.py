@@ -31,8 +31,8 @@ from raylite.policies.errors import (
     Overloaded,
     Unavailable,
 )
-from raylite.router.http.error_text import Refused, error_text
-from raylite.router.http.reading import Rejected
+from raylite.router.http.error_text import RefusedQuery, error_text
+from raylite.router.http.reading import RejectedRequest
 
 T = TypeVar("T")
 
@@ -40,13 +40,13 @@ FAILED: Final = 7500
 NOT_FOUND: Final = 7404
 EXISTS: Final = 7502
 INVALID: Final = 7400
-NO_LEAVE: Final = 10000
+ACCESS_DENIED: Final = 10000
 NO_ROUTE: Final = 7003
 UNCERTAIN_STATUS: Final = 424
 
-_AGAIN: Final = {"retry-after": "1"}
-_HEADERS: Final = {401: {"www-authenticate": "Bearer"}, 429: _AGAIN, 503: _AGAIN}
-_CODES: Final = {401: NO_LEAVE, 403: NO_LEAVE, 404: NOT_FOUND, 405: NO_ROUTE}
+_RETRY_AFTER: Final = {"retry-after": "1"}
+_HEADERS_BY_STATUS: Final = {401: {"www-authenticate": "Bearer"}, 429: _RETRY_AFTER, 503: _RETRY_AFTER}
+_CODES_BY_STATUS: Final = {401: ACCESS_DENIED, 403: ACCESS_DENIED, 404: NOT_FOUND, 405: NO_ROUTE}
 
 
 class Message(BaseModel):
@@ -74,21 +74,29 @@ class Failed(BaseModel):
     messages: list[Message]
 
 
-def answered(result: object, headers: Mapping[str, str] | None = None, **more: object) -> Response:
+def success_response(
+    result: object, headers: Mapping[str, str] | None = None, **extra_fields: object
+) -> Response:
     """Return a response with status 200 and `result` in the envelope."""
-    content: dict[str, object] = {"success": True, "result": result, "errors": [], "messages": [], **more}
-    return _json(content, 200, headers)
+    content: dict[str, object] = {
+        "success": True,
+        "result": result,
+        "errors": [],
+        "messages": [],
+        **extra_fields,
+    }
+    return _json_response(content, 200, headers)
 
 
-def failed(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
+def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
     """Return the error response for one of `EXPECTED_ERRORS`. Any other error is raised again."""
-    status, code, text = meaning(error)
-    message = {"code": code, "message": printable(text)}
+    status, code, text = classify_error(error)
+    message = {"code": code, "message": without_surrogates(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
-    return _json(content, status, {**_HEADERS.get(status, {}), **(headers or {})})
+    return _json_response(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
 
 
-def printable(text: str) -> str:
+def without_surrogates(text: str) -> str:
     """Replace lone surrogates, which UTF-8 cannot encode.
 
     An error message may quote them from the request.
@@ -96,28 +104,28 @@ def printable(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-KNOWN: Final = (Rejected, Refused, RequestValidationError, HTTPException, Error)
+EXPECTED_ERRORS: Final = (RejectedRequest, RefusedQuery, RequestValidationError, HTTPException, Error)
 """The exception types that `error_response` accepts."""
 
 
-def meaning(error: Exception) -> tuple[int, int, str]:
+def classify_error(error: Exception) -> tuple[int, int, str]:
     """Return the HTTP status, the Cloudflare API code and the message for an error."""
     match error:
-        case Rejected():
-            return error.status, error.code or _CODES.get(error.status, INVALID), error.text
-        case Refused():
+        case RejectedRequest():
+            return error.status, error.code or _CODES_BY_STATUS.get(error.status, INVALID), error.text
+        case RefusedQuery():
             return 400, FAILED, str(error)
         case RequestValidationError():
-            return 400, INVALID, f"invalid request: {_places(error)}. Nothing was run."
+            return 400, INVALID, f"invalid request: {_validation_problems(error)}. Nothing was run."
         case HTTPException():
-            return error.status_code, _CODES.get(error.status_code, INVALID), error.detail
+            return error.status_code, _CODES_BY_STATUS.get(error.status_code, INVALID), error.detail
         case Error():
-            return *_of_raylite(error), error_text(error)
+            return *_status_and_code(error), error_text(error)
         case _:
             raise error
 
 
-def _of_raylite(error: Error) -> tuple[int, int]:
+def _status_and_code(error: Error) -> tuple[int, int]:
     if error.may_have_applied:
         return UNCERTAIN_STATUS, FAILED
     match error:
@@ -135,10 +143,10 @@ def _of_raylite(error: Error) -> tuple[int, int]:
             return 500, FAILED
 
 
-def _places(error: RequestValidationError) -> str:
-    found = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()]
-    return "; ".join(found[:5])
+def _validation_problems(error: RequestValidationError) -> str:
+    problems = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()]
+    return "; ".join(problems[:5])
 
 
-def _json(content: object, status: int, headers: Mapping[str, str] | None) -> Response:
+def _json_response(content: object, status: int, headers: Mapping[str, str] | None) -> Response:
     return Response(msgspec.json.encode(content), status, headers, "application/json")

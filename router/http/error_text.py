@@ -28,9 +28,9 @@ TOO_BIG: Final = "string or blob too big: SQLITE_TOOBIG"
 RETRYABLE: Final = "Network connection lost."
 """D1's documentation tells Workers to retry an error that contains this text."""
 
-_COUNT: Final = "Incorrect number of bindings"
-_PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
-_BY_HAND: Final = frozenset({"BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"})
+_WRONG_COUNT_PREFIX: Final = "Incorrect number of bindings"
+_ABSOLUTE_PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
+_TRANSACTION_KEYWORDS: Final = frozenset({"BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"})
 _NO_TRANSACTION: Final = (
     "To execute a transaction, please use the state.storage.transaction() or state.storage.transactionSync() APIs "
     "instead of the SQL BEGIN TRANSACTION or SAVEPOINT statements. The JavaScript API is safer because it will "
@@ -39,14 +39,18 @@ _NO_TRANSACTION: Final = (
 )
 
 
-class Refused(Exception):
+class RefusedQuery(Exception):
     """A request that D1's rules reject before any statement runs. The message is sent to the client."""
 
 
 def query_error_text(error: Error) -> str:
     """Return the text for a failed query. D1 has its own words for the statements that it does not allow."""
     if isinstance(error, NotAllowed):
-        return _NO_TRANSACTION if error.what.split()[0] in _BY_HAND else "not authorized: SQLITE_AUTH"
+        return (
+            _NO_TRANSACTION
+            if error.what.split()[0] in _TRANSACTION_KEYWORDS
+            else "not authorized: SQLITE_AUTH"
+        )
     if isinstance(error, NoQuorum | NotPrimary | Unreachable):  # temporary, and nothing was applied
         return f"{RETRYABLE} {error_text(error)}"
     return error_text(error)
@@ -56,8 +60,8 @@ def error_text(error: Error) -> str:
     """Return the text for any failed request."""
     match error:
         case StatementError():
-            return _of_sqlite(error)
-        case ParameterError() if error.message.startswith(_COUNT):
+            return _sqlite_error_text(error)
+        case ParameterError() if error.message.startswith(_WRONG_COUNT_PREFIX):
             return WRONG_COUNT
         case _:
             return without_paths(str(error))
@@ -67,10 +71,10 @@ def without_paths(text: str) -> str:
     """Reduce each absolute path in a message to its file name, so that clients do not learn the server's
     directories.
     """
-    return _PATH.sub(r"\1", text)
+    return _ABSOLUTE_PATH.sub(r"\1", text)
 
 
-def _of_sqlite(error: StatementError) -> str:
+def _sqlite_error_text(error: StatementError) -> str:
     at = f" at offset {error.offset}" if error.offset >= 0 else ""
     primary = apsw.mapping_result_codes.get(error.code & 0xFF, "SQLITE_ERROR")
     text = f"{error.message}{at}: {primary}"

@@ -15,8 +15,8 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from raylite.policies import limits
-from raylite.router.http.envelope import KNOWN, failed, meaning, printable
-from raylite.router.http.reading import Rejected, caller_of, disconnected, unless_left
+from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
+from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect, client_key, wait_for_disconnect
 
 MEDIA_TYPE: Final = "text/event-stream"
 
@@ -45,19 +45,20 @@ class Streams:
         self._open = Counter[str]()
 
     def check_running(self) -> None:
-        """Raise `Rejected` if the gateway is stopping."""
+        """Raise `RejectedRequest` if the gateway is stopping."""
         if self._is_stopping():
-            raise Rejected(503, _STOPPING)
+            raise RejectedRequest(503, _STOPPING)
 
     @contextmanager
     def slot(self, caller: str) -> Generator[None]:
-        """Count a stream as open until the block exits. Raises `Rejected` beyond the limit."""
+        """Count a stream as open until the block exits. Raises `RejectedRequest` beyond the limit."""
         self.check_running()
-        most = limits.HTTP_STREAMS
-        if self._open.total() >= most or self._open[caller] >= -(-most // 2):
-            raise Rejected(
+        max_streams = limits.HTTP_STREAMS
+        if self._open.total() >= max_streams or self._open[caller] >= -(-max_streams // 2):
+            raise RejectedRequest(
                 429,
-                f"too many event streams are open. A gateway serves {most:,}, and one client may use half of them. "
+                f"too many event streams are open. A gateway serves {max_streams:,}, "
+                "and one client may use half of them. "
                 "Close a stream, or use another gateway.",
             )
         self._open[caller] += 1
@@ -92,12 +93,12 @@ class EventStream(Response):
         request = Request(scope, receive)
         try:
             async with aclosing(self._events):
-                with self._streams.slot(caller_of(scope)):
-                    first = await unless_left(request, self._next())
+                with self._streams.slot(client_key(scope)):
+                    first = await cancel_on_disconnect(request, self._next())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     last = await self._send_until_error(request, send, first or _HEARTBEAT)
-        except KNOWN as error:
-            await failed(error)(scope, receive, send)
+        except EXPECTED_ERRORS as error:
+            await error_response(error)(scope, receive, send)
         else:
             await send({"type": "http.response.body", "body": last})
 
@@ -107,7 +108,7 @@ class EventStream(Response):
     async def _send_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
         """Send events and heartbeats. Return the event that reports an error, or nothing if the client has left."""
         clock, check_seconds = asyncio.get_running_loop().time, limits.TOKENS_SECONDS / 2
-        leaving = asyncio.create_task(disconnected(request))
+        disconnect = asyncio.create_task(wait_for_disconnect(request))
         producing: asyncio.Task[bytes] | None = None
         sent_at = checked_at = clock()
         try:
@@ -117,9 +118,9 @@ class EventStream(Response):
                     chunk, sent_at = b"", clock()
                 producing = producing or asyncio.create_task(self._next())
                 await asyncio.wait(
-                    (producing, leaving), timeout=check_seconds, return_when=asyncio.FIRST_COMPLETED
+                    (producing, disconnect), timeout=check_seconds, return_when=asyncio.FIRST_COMPLETED
                 )
-                if leaving.done():
+                if disconnect.done():
                     return b""
                 try:
                     self._streams.check_running()
@@ -128,18 +129,18 @@ class EventStream(Response):
                         checked_at = clock()
                     if producing.done():
                         chunk, producing = producing.result(), None
-                except KNOWN as error:
+                except EXPECTED_ERRORS as error:
                     return _error_event(error)
                 except Exception:
                     _LOGGER.exception("internal error in an event stream")
-                    return _error_event(Rejected(500, _INTERNAL))
+                    return _error_event(RejectedRequest(500, _INTERNAL))
         finally:
-            tasks = [task for task in (leaving, producing) if task is not None]
+            tasks = [task for task in (disconnect, producing) if task is not None]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _error_event(error: Exception) -> bytes:
-    status, code, text = meaning(error)
-    return event("error", {"status": status, "code": code, "message": printable(text)})
+    status, code, text = classify_error(error)
+    return event("error", {"status": status, "code": code, "message": without_surrogates(text)})

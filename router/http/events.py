@@ -22,23 +22,28 @@ from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.api import AsyncChanges, Change, feed_info
 from raylite.router.features.feed.filter import NOW, TableFilter
 from raylite.router.features.live.queries import ResultPoller
-from raylite.router.http.conversation import cell, entries, session_of, weight
-from raylite.router.http.counts import Counts
+from raylite.router.http.conversation import estimate_response_bytes, format_results, json_value, open_session
+from raylite.router.http.counts import QueryStats
 from raylite.router.http.endpoints import DATABASE, Endpoints
-from raylite.router.http.error_text import Refused
+from raylite.router.http.error_text import RefusedQuery
 from raylite.router.http.event_source import is_event_source
 from raylite.router.http.event_stream import MEDIA_TYPE, Events, EventStream, Streams, event
-from raylite.router.http.guard import Rule
+from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Name, Sql
-from raylite.router.http.ports import Authorizer, Databases, leave_to_query
-from raylite.router.http.queries import BOOKMARK
-from raylite.router.http.reading import Rejected, aside, bearer, plain_name
-from raylite.router.http.requests import Entry, Group, groups_of
+from raylite.router.http.ports import Authorizer, Databases, authorize_query
+from raylite.router.http.queries import BOOKMARK_HEADER
+from raylite.router.http.reading import (
+    RejectedRequest,
+    bearer_token,
+    normalize_database,
+    run_off_loop_if_large,
+)
+from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
 
 Session = Annotated[
     str | None,
     Header(
-        alias=BOOKMARK,
+        alias=BOOKMARK_HEADER,
         description="Lets the nearest replica serve the stream. Send `first-primary`, `first-unconstrained` or a "
         "bookmark. Without this header, the primary serves the stream.",
     ),
@@ -68,21 +73,21 @@ class EventRoutes:
     """The routes of live queries and of the change feed."""
 
     def __init__(
-        self, databases: Databases, authorizer: Authorizer, counts: Counts, streams: Streams
+        self, databases: Databases, authorizer: Authorizer, stats: QueryStats, streams: Streams
     ) -> None:
-        self._databases, self._authorizer, self._counts, self._streams = (
+        self._databases, self._authorizer, self._stats, self._streams = (
             databases,
             authorizer,
-            counts,
+            stats,
             streams,
         )
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Add the routes."""
-        rule = Rule(Scope.READ, alternatives=(Scope.WRITE,))
-        endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, bytes_out=MEDIA_TYPE)
-        endpoints.add("POST", f"{DATABASE}/watch", self.watch_with_body, rule, bytes_out=MEDIA_TYPE)
-        endpoints.add("GET", f"{DATABASE}/changes", self.changes, rule, bytes_out=MEDIA_TYPE)
+        rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
+        endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
+        endpoints.add("POST", f"{DATABASE}/watch", self.watch_with_body, rule, response_media_type=MEDIA_TYPE)
+        endpoints.add("GET", f"{DATABASE}/changes", self.changes, rule, response_media_type=MEDIA_TYPE)
 
     async def watch(
         self,
@@ -102,8 +107,8 @@ class EventRoutes:
         try:
             values = msgspec.json.decode(params, type=list[object])
         except (ValueError, RecursionError) as error:
-            raise Rejected(400, f"`params` is not a JSON array: {error}. Nothing was run.") from error
-        return await self._watch(request, database, Entry(sql, values), session, last_event_id)
+            raise RejectedRequest(400, f"`params` is not a JSON array: {error}. Nothing was run.") from error
+        return await self._watch(request, database, SqlEntry(sql, values), session, last_event_id)
 
     async def watch_with_body(
         self,
@@ -118,7 +123,7 @@ class EventRoutes:
 
         The events are those of the `GET` route. Requires the `read` scope.
         """
-        return await self._watch(request, database, Entry(body.sql, body.params), session, last_event_id)
+        return await self._watch(request, database, SqlEntry(body.sql, body.params), session, last_event_id)
 
     async def changes(
         self,
@@ -142,55 +147,64 @@ class EventRoutes:
         return self._stream(request, database, events, may_write=may_write)
 
     async def _watch(
-        self, request: Request, database: str, entry: Entry, session: str | None, last_event_id: str
+        self, request: Request, database: str, entry: SqlEntry, session: str | None, last_event_id: str
     ) -> Response:
-        groups = await aside(partial(groups_of, [entry]), len(entry.sql))
+        groups = await run_off_loop_if_large(partial(split_entries, [entry]), len(entry.sql))
         if len(groups[0].statements) > 1:
-            raise Refused("a live query must be a single statement. Nothing was run.")
+            raise RefusedQuery("a live query must be a single statement. Nothing was run.")
         asker, may_write = await self._open(request, database, session, Dialect.D1)
         digest = b""
         if last_event_id:
             if (parts := _RESULT_ID.fullmatch(last_event_id)) is None:
-                raise Rejected(400, "Last-Event-ID is not the id of a `result` event. Nothing was run.")
+                raise RejectedRequest(
+                    400, "Last-Event-ID is not the id of a `result` event. Nothing was run."
+                )
             asker.see(parts[1])
             digest = bytes.fromhex(parts[2])
         poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
         return self._stream(request, database, self._results(poller, groups), may_write=may_write)
 
-    async def _results(self, poller: ResultPoller, groups: Sequence[Group]) -> Events:
+    async def _results(self, poller: ResultPoller, groups: Sequence[StatementGroup]) -> Events:
         idle_seconds = 0.0  # the first item must not wait for a change
         while True:
             asked, idle_seconds = await poller.wait(idle_seconds), math.inf
             if asked is None:
                 yield b""
                 continue
-            self._counts.add(poller.session.database_id, groups[0].statements, asked.answer.results)
-            encoded, asked = await aside(partial(_result_event, poller, asked, groups), weight(asked)), None
+            self._stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
+            encoded, asked = (
+                await run_off_loop_if_large(
+                    partial(_result_event, poller, asked, groups), estimate_response_bytes(asked)
+                ),
+                None,
+            )
             yield encoded
 
     async def _open(
         self, request: Request, database: str, session: str | None, dialect: Dialect
     ) -> tuple[SessionAsker, bool]:
         """Return the stream's session, and whether the client may write. If not, its queries run isolated."""
-        _, may_write = await leave_to_query(self._authorizer, bearer(request), plain_name(database))
-        target = await self._databases.find(plain_name(database))
-        return session_of(target, session, dialect, may_write=may_write), may_write
+        _, may_write = await authorize_query(
+            self._authorizer, bearer_token(request), normalize_database(database)
+        )
+        target = await self._databases.find(normalize_database(database))
+        return open_session(target, session, dialect, may_write=may_write), may_write
 
     def _stream(self, request: Request, database: str, events: Events, *, may_write: bool) -> Response:
-        token, named = bearer(request), plain_name(request.state.database)
+        token, named = bearer_token(request), normalize_database(request.state.database)
 
         async def check_access() -> None:
-            leave, still_may_write = await leave_to_query(self._authorizer, token, named)
+            leave, still_may_write = await authorize_query(self._authorizer, token, named)
             # A client that may no longer write must reconnect, so that its queries run isolated.
             if leave is None or leave.database != database or (may_write and not still_may_write):
-                raise Rejected(403, _NO_ACCESS)
+                raise RejectedRequest(403, _NO_ACCESS)
 
         return EventStream(self._streams, events, check_access)
 
 
-def _result_event(poller: ResultPoller, asked: Asked, groups: Sequence[Group]) -> bytes:
+def _result_event(poller: ResultPoller, asked: Asked, groups: Sequence[StatementGroup]) -> bytes:
     bookmark = poller.accept(asked)
-    data = {**entries(asked, groups, "")[0], "bookmark": bookmark}
+    data = {**format_results(asked, groups, "")[0], "bookmark": bookmark}
     return event("result", data, f"{bookmark}.{poller.digest.hex()}")
 
 
@@ -204,7 +218,9 @@ async def _changes(
         yield position(after) if after else b""
         while True:
             changes = tables.apply(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
-            encoded = await aside(partial(_change_events, changes), _weight(changes))
+            encoded = await run_off_loop_if_large(
+                partial(_change_events, changes), _estimate_change_bytes(changes)
+            )
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
                 encoded += position(tables.cursor)
             after = tables.cursor or after
@@ -221,7 +237,7 @@ def _position_event(cursor: str) -> bytes:
     return event("position", {"cursor": cursor}, cursor)
 
 
-def _weight(changes: Sequence[Change]) -> int:
+def _estimate_change_bytes(changes: Sequence[Change]) -> int:
     values = (value for one in changes for row in (one.old, one.new) if row for value in row.values())
     return _CHANGE_BYTES * len(changes) + sum(
         len(value) for value in values if isinstance(value, str | bytes)
@@ -233,6 +249,6 @@ def _change_events(changes: Sequence[Change]) -> bytes:
     for change in changes:
         data = msgspec.structs.asdict(change)
         for key in ("old", "new"):
-            data[key] = data[key] and {name: cell(value) for name, value in data[key].items()}
+            data[key] = data[key] and {name: json_value(value) for name, value in data[key].items()}
         encoded.append(event("change", data, change.cursor))
     return b"".join(encoded)

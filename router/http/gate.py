@@ -20,12 +20,12 @@ from raylite.policies.rate import Rates
 from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
 from raylite.router.http.event_source import is_event_source, with_retryable_refusals
 from raylite.router.http.event_stream import MEDIA_TYPE
-from raylite.router.http.reading import caller_of
+from raylite.router.http.reading import client_key
 
 _OVERLOADED: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _PART_BYTES: Final = 64 << 10
-_OTHER_SITES: Final = ("cross-site", "same-site")
-_OTHER_SITE: Final = (
+_CROSS_SITE_VALUES: Final = ("cross-site", "same-site")
+_CROSS_SITE_MESSAGE: Final = (
     "the gateway does not accept browser requests from pages of another origin. Nothing was run."
 )
 _NOT_LOCAL: Final = (
@@ -36,7 +36,7 @@ _STOPPED: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
 )
-_TOO_OFTEN: Final = "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
+_RATE_LIMITED: Final = "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
 
 
 class Gate:
@@ -63,15 +63,15 @@ class Gate:
         self,
         application: ASGIApp,
         rate: float = 0.0,
-        most: int = limits.HTTP_REQUESTS,
+        max_requests: int = limits.HTTP_REQUESTS,
         *,
         local: bool = False,
     ) -> None:
-        self._application, self._most, self._local = application, most, local
+        self._application, self._max_requests, self._local = application, max_requests, local
         self._rates = Rates(rate, limits.HTTP_CALLERS) if rate else None
-        self.under_way = 0
-        self._callers = Counter[str]()
-        self._held = Counter[str]()
+        self.in_flight = 0
+        self._requests_by_client = Counter[str]()
+        self._unsent_bytes = Counter[str]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Reject the request, or pass it to the application."""
@@ -80,28 +80,28 @@ class Gate:
             return
         if is_event_source(scope):
             send = with_retryable_refusals(send)
-        caller = caller_of(scope)
-        refusal = self._refusal(scope, caller)
-        if refusal is not None:
-            await refusal(scope, receive, send)
+        caller = client_key(scope)
+        rejection = self._check_admission(scope, caller)
+        if rejection is not None:
+            await rejection(scope, receive, send)
             return
 
-        has_begun, place = False, ExitStack()
+        has_begun, slot = False, ExitStack()
 
-        async def sent(message: Message) -> None:
+        async def send_counted(message: Message) -> None:
             """Send a message, and count its body against the client's buffered bytes until it is sent."""
             if message["type"] == "http.response.start" and _is_event_stream(message):
-                place.close()
+                slot.close()
             size = len(message.get("body", b""))
-            self._held[caller] += size
+            self._unsent_bytes[caller] += size
             try:
-                await sent_in_parts(message)
+                await send_in_parts(message)
             finally:
-                self._held[caller] -= size
-                if not self._held[caller]:
-                    del self._held[caller]
+                self._unsent_bytes[caller] -= size
+                if not self._unsent_bytes[caller]:
+                    del self._unsent_bytes[caller]
 
-        async def sent_in_parts(message: Message) -> None:
+        async def send_in_parts(message: Message) -> None:
             """Send a body in parts.
 
             Before each part, the server waits until the client has read most earlier ones.
@@ -118,42 +118,43 @@ class Gate:
                 await send(message)
             has_begun = True
 
-        self._count(caller, 1)
-        place.callback(self._count, caller, -1)
+        self._count_request(caller, 1)
+        slot.callback(self._count_request, caller, -1)
         try:
-            await self._application(scope, receive, sent)
+            await self._application(scope, receive, send_counted)
         except TimeoutError:  # The client stopped reading. Free its slot; uvicorn closes the connection.
             return
         # The server is stopping. It would respond with 500, which clients retry.
         except asyncio.CancelledError:
             if has_begun:
                 raise
-            await _refused(UNCERTAIN_STATUS, _STOPPED)(scope, receive, send)
+            await _rejection(UNCERTAIN_STATUS, _STOPPED)(scope, receive, send)
         finally:
-            place.close()
+            slot.close()
 
-    def _count(self, caller: str, change: int) -> None:
-        self.under_way += change
-        self._callers[caller] += change
-        if not self._callers[caller]:
-            del self._callers[caller]
+    def _count_request(self, caller: str, change: int) -> None:
+        self.in_flight += change
+        self._requests_by_client[caller] += change
+        if not self._requests_by_client[caller]:
+            del self._requests_by_client[caller]
 
-    def _refusal(self, scope: Scope, caller: str) -> Response | None:
+    def _check_admission(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
-        if headers.get("sec-fetch-site") in _OTHER_SITES:
-            return _refused(403, _OTHER_SITE)
+        if headers.get("sec-fetch-site") in _CROSS_SITE_VALUES:
+            return _rejection(403, _CROSS_SITE_MESSAGE)
         if self._local and not _is_local(headers):
-            return _refused(403, _NOT_LOCAL)
+            return _rejection(403, _NOT_LOCAL)
         if scope["path"] == "/health":
             return None
-        is_full = self.under_way >= self._most or self._held.total() >= limits.HTTP_HELD_BYTES
-        has_much = (
-            self._callers[caller] >= -(-self._most // 2) or self._held[caller] >= limits.HTTP_HELD_BYTES // 2
+        is_full = self.in_flight >= self._max_requests or self._unsent_bytes.total() >= limits.HTTP_HELD_BYTES
+        is_over_client_share = (
+            self._requests_by_client[caller] >= -(-self._max_requests // 2)
+            or self._unsent_bytes[caller] >= limits.HTTP_HELD_BYTES // 2
         )
-        if is_full or has_much:
-            return _refused(503, _OVERLOADED, 1.0)
+        if is_full or is_over_client_share:
+            return _rejection(503, _OVERLOADED, 1.0)
         wait = self._rates.wait(caller, time.monotonic()) if self._rates else 0.0
-        return _refused(429, _TOO_OFTEN, wait) if wait > 0 else None
+        return _rejection(429, _RATE_LIMITED, wait) if wait > 0 else None
 
 
 def _is_event_stream(start: Message) -> bool:
@@ -181,7 +182,7 @@ def _is_loopback(name: str) -> bool:
         return False
 
 
-def _refused(status: int, text: str, seconds: float = 0.0) -> Response:
+def _rejection(status: int, text: str, seconds: float = 0.0) -> Response:
     content = {
         "success": False,
         "error": text,

@@ -18,16 +18,16 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import time_us
-from raylite.router.http.counts import Counted, Counts
+from raylite.router.http.counts import QueryStats, QueryTotals
 from raylite.router.http.endpoints import Endpoints
-from raylite.router.http.envelope import printable
-from raylite.router.http.guard import Guard, Rule
+from raylite.router.http.envelope import without_surrogates
+from raylite.router.http.guard import AccessRule, Guard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import plain_name, uuid_of
+from raylite.router.http.reading import normalize_database, uuid_of
 
-_QUERIES: Final = "d1QueriesAdaptiveGroups"
-_HOURS: Final = "d1AnalyticsAdaptiveGroups"
+_QUERY_GROUPS: Final = "d1QueriesAdaptiveGroups"
+_HOURLY_GROUPS: Final = "d1AnalyticsAdaptiveGroups"
 _LIMIT: Final = re.compile(r"\blimit:\s*(\d{1,9})")
 _ORDER: Final = re.compile(
     r"\borderBy:\s*\[\s*(?:(sum|avg)_(queryDurationMs|rowsRead|rowsWritten|rowsReturned)|(count))_(ASC|DESC)"
@@ -40,26 +40,26 @@ _FIELDS: Final = {
 }
 
 
-class Filter(msgspec.Struct, frozen=True):
+class StatsFilter(msgspec.Struct, frozen=True):
     """The database and time range of a statistics query.
 
     An empty `database` selects all. Times are Unix seconds.
     """
 
     database: str
-    first: float
-    last: float
+    start_time: float
+    end_time: float
 
 
-class Graphql:
+class GraphqlRoutes:
     """The GraphQL endpoint for query statistics."""
 
-    def __init__(self, management: Management, guard: Guard, counts: Counts) -> None:
-        self._management, self._guard, self._counts = management, guard, counts
+    def __init__(self, management: Management, guard: Guard, stats: QueryStats) -> None:
+        self._management, self._guard, self._stats = management, guard, stats
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Register the GraphQL endpoint."""
-        rule = Rule(None, most=limits.HTTP_GRAPHQL_BYTES, known=True)
+        rule = AccessRule(None, max_body_bytes=limits.HTTP_GRAPHQL_BYTES, needs_known_client=True)
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
 
     async def graphql(self, request: Request, body: GraphqlBody) -> Response:
@@ -69,31 +69,35 @@ class Graphql:
         that this gateway has served since it started. Requires the `read` scope.
         """
         try:
-            wanted = _filter(body.variables)
-            admitted = await self._guard.admit(request, Scope.READ, wanted.database)
+            stats_filter = _parse_filter(body.variables)
+            admitted = await self._guard.admit(request, Scope.READ, stats_filter.database)
             if admitted:
                 found = await self._management.lookup(admitted)
-                wanted = msgspec.structs.replace(wanted, database=found.database_id)
-            groups = self._groups(body.query, wanted)
+                stats_filter = msgspec.structs.replace(stats_filter, database=found.database_id)
+            groups = self._groups(body.query, stats_filter)
         except Error as error:
-            return _json({"data": None, "errors": [{"message": printable(str(error))}]})
-        return _json({"data": {"viewer": {"accounts": [groups]}}, "errors": None})
+            return _json_response({"data": None, "errors": [{"message": without_surrogates(str(error))}]})
+        return _json_response({"data": {"viewer": {"accounts": [groups]}}, "errors": None})
 
-    def _groups(self, query: str, wanted: Filter) -> dict[str, list[dict[str, object]]]:
-        if _QUERIES in query:
-            found = self._counts.by_text(wanted.database, wanted.first, wanted.last)
-            return {_QUERIES: _ordered([_of_text(*key, one) for key, one in found.items()], query)}
-        if _HOURS in query:
-            hours = self._counts.by_hour(wanted.database, wanted.first, wanted.last)
-            return {_HOURS: [_of_hour(hour, one) for hour, one in sorted(hours.items())]}
-        raise ParameterError(f"unsupported GraphQL query: raylite supports only {_QUERIES} and {_HOURS}")
+    def _groups(self, query: str, stats_filter: StatsFilter) -> dict[str, list[dict[str, object]]]:
+        if _QUERY_GROUPS in query:
+            found = self._stats.by_sql(stats_filter.database, stats_filter.start_time, stats_filter.end_time)
+            return {_QUERY_GROUPS: _ordered([_sql_group(*key, one) for key, one in found.items()], query)}
+        if _HOURLY_GROUPS in query:
+            hours = self._stats.by_hour(stats_filter.database, stats_filter.start_time, stats_filter.end_time)
+            return {_HOURLY_GROUPS: [_hour_group(hour, one) for hour, one in sorted(hours.items())]}
+        raise ParameterError(
+            f"unsupported GraphQL query: raylite supports only {_QUERY_GROUPS} and {_HOURLY_GROUPS}"
+        )
 
 
-def _filter(variables: Mapping[str, Any]) -> Filter:
+def _parse_filter(variables: Mapping[str, Any]) -> StatsFilter:
     try:
         found = variables["filter"]["AND"][0]
-        first, last = (time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq"))
-        return Filter(plain_name(str(found.get("databaseId", ""))), first, last)
+        start_time, end_time = (
+            time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
+        )
+        return StatsFilter(normalize_database(str(found.get("databaseId", ""))), start_time, end_time)
     except (KeyError, IndexError, TypeError, AttributeError) as error:
         raise ParameterError(
             "invalid GraphQL variables: filter.AND[0] must contain datetimeHour_geq and datetimeHour_leq"
@@ -103,34 +107,34 @@ def _filter(variables: Mapping[str, Any]) -> Filter:
 def _ordered(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
     """Apply the query's `orderBy` and `limit`. By default, return all groups by descending total duration."""
     order, most = _ORDER.search(query), _LIMIT.search(query)
-    kind, field, count, way = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
+    kind, field, count, direction = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
     ordered = sorted(
-        groups, key=lambda one: one["count"] if count else one[kind][field], reverse=way == "DESC"
+        groups, key=lambda one: one["count"] if count else one[kind][field], reverse=direction == "DESC"
     )
     return ordered[: int(most[1])] if most else ordered
 
 
-def _of_text(database_id: str, text: str, counted: Counted) -> dict[str, object]:
-    sums = {name: getattr(counted, field) for name, field in _FIELDS.items()}
-    averages = {name: value / counted.runs for name, value in sums.items()}
+def _sql_group(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
+    sums = {name: getattr(totals, field) for name, field in _FIELDS.items()}
+    averages = {name: value / totals.runs for name, value in sums.items()}
     return {
         "sum": sums,
         "avg": averages,
-        "count": counted.runs,
+        "count": totals.runs,
         "dimensions": {"query": text, "databaseId": uuid_of(database_id)},
     }
 
 
-def _of_hour(hour: int, counted: Counted) -> dict[str, object]:
+def _hour_group(hour: int, totals: QueryTotals) -> dict[str, object]:
     sums = {
-        "readQueries": counted.runs - counted.writes,
-        "writeQueries": counted.writes,
-        "rowsRead": counted.rows_read,
-        "rowsWritten": counted.rows_written,
+        "readQueries": totals.runs - totals.writes,
+        "writeQueries": totals.writes,
+        "rowsRead": totals.rows_read,
+        "rowsWritten": totals.rows_written,
     }
     begin = datetime.fromtimestamp(hour, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     return {"sum": sums, "dimensions": {"datetimeHour": begin}}
 
 
-def _json(content: object) -> Response:
+def _json_response(content: object) -> Response:
     return Response(msgspec.json.encode(content), media_type="application/json")

@@ -18,28 +18,28 @@ from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope
-from raylite.router.http.envelope import KNOWN, failed, meaning, printable
+from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
 from raylite.router.http.ports import Authorizer, authorize
-from raylite.router.http.reading import Rejected, bearer, body_of, plain_name
+from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_database, read_body
 
 Handler = Callable[[Request], Coroutine[Any, Any, Response]]
 
 _NO_TOKEN: Final = (
     "the request has no API token. Nothing was run. Send the header `Authorization: Bearer TOKEN`."
 )
-_NO_LEAVE: Final = (
+_ACCESS_DENIED: Final = (
     "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
     "Check the token with `raylite token list`."
 )
-_CUT: Final = "the request was interrupted and may or may not have taken effect"
+_INTERRUPTED: Final = "the request was interrupted and may or may not have taken effect"
 _STOPPED: Final = "the operation was stopped and may or may not have taken effect"
-_REFUSED: Final = (401, 403)
-_NAMED_CHARACTERS: Final = 100
+_DENIED_STATUSES: Final = (401, 403)
+_DATABASE_CHARACTERS: Final = 100
 _OUTCOME_CHARACTERS: Final = 1000
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-class Rule(msgspec.Struct, frozen=True):
+class AccessRule(msgspec.Struct, frozen=True):
     """The access that an endpoint requires, and how its requests are audited.
 
     Attributes:
@@ -54,23 +54,23 @@ class Rule(msgspec.Struct, frozen=True):
     """
 
     scope: Scope | None
-    act: str = ""
-    refusals_only: bool = False
-    most: int = limits.HTTP_BODY_BYTES
-    known: bool = False
+    audit_action: str = ""
+    audit_denials_only: bool = False
+    max_body_bytes: int = limits.HTTP_BODY_BYTES
+    needs_known_client: bool = False
     alternatives: tuple[Scope, ...] = ()
 
 
-class Whole(Request):
+class BufferedRequest(Request):
     """A request whose body has been read."""
 
     def __init__(self, scope: Connection, receive: Receive, body: bytes) -> None:
         super().__init__(scope, receive)
-        self._whole = body
+        self._buffered_body = body
 
     async def body(self) -> bytes:
         """Return the buffered request body."""
-        return self._whole
+        return self._buffered_body
 
 
 class Guard:
@@ -79,16 +79,16 @@ class Guard:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
-    def route(self, rule: Rule) -> type[APIRoute]:
+    def route(self, rule: AccessRule) -> type[APIRoute]:
         """Return a FastAPI route class that enforces `rule`."""
-        answer = self._answer
+        respond = self._respond
 
         class Guarded(APIRoute):
             def get_route_handler(self) -> Handler:
                 handler = super().get_route_handler()
 
                 async def handle(request: Request) -> Response:
-                    return await answer(request, rule, handler)
+                    return await respond(request, rule, handler)
 
                 return handle
 
@@ -104,39 +104,41 @@ class Guard:
             alternatives: Scopes to try if `scope` is denied.
 
         Raises:
-            Rejected: Access is denied.
+            RejectedRequest: Access is denied.
         """
-        token = bearer(request)
+        token = bearer_token(request)
         for sufficient in (scope, *alternatives):
             leave = await authorize(self._authorizer, token, sufficient, database)
             if leave is not None:
                 return leave.database
-        raise Rejected(403, _NO_LEAVE) if token else Rejected(401, _NO_TOKEN)
+        raise RejectedRequest(403, _ACCESS_DENIED) if token else RejectedRequest(401, _NO_TOKEN)
 
     async def who(self, request: Request) -> str:
         """Return the client's name for the audit log, or "" if its token is not known."""
-        return await self._authorizer.who(bearer(request))
+        return await self._authorizer.who(bearer_token(request))
 
-    async def _answer(self, request: Request, rule: Rule, handler: Handler) -> Response:
-        outcome, refused = _CUT, False
+    async def _respond(self, request: Request, rule: AccessRule, handler: Handler) -> Response:
+        outcome, is_denied = _INTERRUPTED, False
         try:
-            response, outcome = await self._run(request, rule, handler), log.DONE
-        except KNOWN as error:
-            outcome, refused = meaning(error)[2], meaning(error)[0] in _REFUSED
-            response = failed(error)
+            response, outcome = await self._authorize_and_run(request, rule, handler), log.DONE
+        except EXPECTED_ERRORS as error:
+            outcome, is_denied = classify_error(error)[2], classify_error(error)[0] in _DENIED_STATUSES
+            response = error_response(error)
         except Exception as error:
             # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
             # write.
             _LOGGER.exception("internal error while handling an HTTP request")
             outcome = f"internal error ({type(error).__name__})"
             reason = f"the gateway had an {outcome}, and its log has the traceback"
-            response = failed(OutcomeUnknown(_subject(request) or "raylite", reason))
+            response = error_response(OutcomeUnknown(_audited_database(request) or "raylite", reason))
         finally:
-            if rule.act and (refused or not rule.refusals_only):
-                _write(await self.who(request), rule.act, _subject(request), outcome)
+            if rule.audit_action and (is_denied or not rule.audit_denials_only):
+                _write_audit_record(
+                    await self.who(request), rule.audit_action, _audited_database(request), outcome
+                )
         return response
 
-    async def _run(self, request: Request, rule: Rule, handler: Handler) -> Response:
+    async def _authorize_and_run(self, request: Request, rule: AccessRule, handler: Handler) -> Response:
         """Authorize the request, and only then read its body and call the handler.
 
         The handler gets the database that was authorized, because another database may take its name while
@@ -144,23 +146,23 @@ class Guard:
         """
         if rule.scope is not None:
             named = request.path_params.get("database", "")
-            admitted = await self.admit(request, rule.scope, plain_name(named), *rule.alternatives)
+            admitted = await self.admit(request, rule.scope, normalize_database(named), *rule.alternatives)
             if named:
                 request.state.database, request.path_params["database"] = named, admitted
-        if rule.known:
+        if rule.needs_known_client:
             try:
                 await self.admit(request, Scope.READ, "")
-            except Rejected:
+            except RejectedRequest:
                 if not await self.who(request):
                     raise
-        if not rule.most:
+        if not rule.max_body_bytes:
             return await handler(request)
-        body = await body_of(request, rule.most)
-        return await handler(Whole(request.scope, request.receive, body))
+        body = await read_body(request, rule.max_body_bytes)
+        return await handler(BufferedRequest(request.scope, request.receive, body))
 
 
 @contextlib.contextmanager
-def audited(who: str, act: str, database: str) -> Generator[None]:
+def audited(who: str, audit_action: str, database: str) -> Generator[None]:
     """Write an audit record when the block exits. This is for an action that outlives its request."""
     outcome = _STOPPED
     try:
@@ -170,17 +172,17 @@ def audited(who: str, act: str, database: str) -> Generator[None]:
         outcome = str(error)
         raise
     finally:
-        _write(who, act, database, outcome)
+        _write_audit_record(who, audit_action, database, outcome)
 
 
-def _write(who: str, act: str, database: str, outcome: str) -> None:
-    log.audit(log.Act(who, act, database, printable(outcome[:_OUTCOME_CHARACTERS])))
+def _write_audit_record(who: str, audit_action: str, database: str, outcome: str) -> None:
+    log.audit(log.Act(who, audit_action, database, without_surrogates(outcome[:_OUTCOME_CHARACTERS])))
 
 
-def _subject(request: Request) -> str:
+def _audited_database(request: Request) -> str:
     """Return the database as the request names it.
 
     An endpoint that takes it from the body sets `request.state`.
     """
     named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
-    return printable(named[:_NAMED_CHARACTERS])
+    return without_surrogates(named[:_DATABASE_CHARACTERS])

@@ -26,22 +26,28 @@ from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.moving import ImportedFile, Watch
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
-from raylite.router.http.envelope import Answered, answered
+from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
-from raylite.router.http.guard import Guard, Rule, audited
-from raylite.router.http.jobs import Job, Kept, Spool
+from raylite.router.http.guard import AccessRule, Guard, audited
+from raylite.router.http.jobs import Spool, TransferJob, TransferTable
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import Rejected, base_of, blocks_of, parts_of, plain_name
+from raylite.router.http.reading import (
+    RejectedRequest,
+    external_base_url,
+    in_blocks,
+    normalize_database,
+    stream_body,
+)
 
-_ACT: Final = "import"
-_FILES: Final = "/d1-uploads"
-_GONE: Final = "The file may have been applied. Check the database before you start a new import."
+_AUDIT_ACTION: Final = "import"
+_FILES_PATH: Final = "/d1-uploads"
+_MISSING_ADVICE: Final = "The file may have been applied. Check the database before you start a new import."
 _BLOCK_BYTES: Final = 1 << 20
 """The amount of an upload that one job on a thread writes to the file."""
 
 
-class Applied(msgspec.Struct, frozen=True):
+class CompletedImport(msgspec.Struct, frozen=True):
     """The result of a completed import, with its total duration."""
 
     file: ImportedFile
@@ -60,47 +66,52 @@ class Upload:
 
     def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: Spool) -> None:
         self.entry, self.etag, self.path, self._spool = entry, etag, path, spool
-        self.writing = self.ready = False
-        self.job: Job[Applied] | None = None
+        self.is_receiving = self.is_uploaded = False
+        self.job: TransferJob[CompletedImport] | None = None
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the file is being uploaded or applied."""
-        return self.writing or (self.job is not None and not self.job.task.done())
+        return self.is_receiving or (self.job is not None and not self.job.task.done())
 
     @property
-    def spare(self) -> bool:
+    def is_evictable(self) -> bool:
         """Whether the import has ended. It is then kept only so that a client can poll for its outcome."""
         return self.job is not None and self.job.task.done()
 
     @property
-    def seconds(self) -> float:
+    def keep_seconds(self) -> float:
         """How long the import waits for its upload or its `ingest` request, or keeps its outcome."""
         return limits.HTTP_FILE_SECONDS
 
     def drop(self) -> None:
         """Remove the file, unless a running upload or import uses it. That task then removes the file."""
-        if not self.busy:
+        if not self.is_busy:
             self._spool.remove(self.path)
 
 
-class Imports:
+class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
     def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
-        self._kept: Kept[Upload] = Kept("import", _GONE)
+        self._transfers: TransferTable[Upload] = TransferTable("import", _MISSING_ADVICE)
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Register the import endpoints."""
-        rule, answers = Rule(Scope.ADMIN, _ACT, refusals_only=True), Answered[ImportState | UploadPlace]
+        rule, answers = (
+            AccessRule(Scope.ADMIN, _AUDIT_ACTION, audit_denials_only=True),
+            Answered[ImportState | UploadPlace],
+        )
         endpoints.add("POST", f"{DATABASE}/import", self.import_database, rule, answers)
-        place, put = f"{_FILES}/{{key}}", Rule(None, most=0)
-        endpoints.add("PUT", place, self.put_upload, put, signed=True, bytes_in="application/octet-stream")
+        path, put = f"{_FILES_PATH}/{{key}}", AccessRule(None, max_body_bytes=0)
+        endpoints.add(
+            "PUT", path, self.put_upload, put, signed=True, request_media_type="application/octet-stream"
+        )
 
     def close(self) -> None:
         """Forget all imports, and remove the files that are not in use."""
-        self._kept.clear()
+        self._transfers.clear()
 
     async def import_database(
         self, request: Request, account: Account, database: Name, body: ImportBody
@@ -111,18 +122,20 @@ class Imports:
         `poll` reports the progress. If the same file is already uploaded and waiting, `init` starts its import
         instead. Requires the `admin` scope.
         """
-        entry = await self._management.lookup(plain_name(database))
+        entry = await self._management.lookup(normalize_database(database))
         match body:
             case Poll():
-                return answered(await self._poll(entry, body))
+                return success_response(await self._poll(entry, body))
             case Ingest():
                 key = body.filename
             case Init():
-                found = self._waiting(entry, body.etag)
+                found = self._find_waiting_upload(entry, body.etag)
                 if found is None:
-                    return answered(await self._place(entry, body, base_of(request)))
+                    return success_response(
+                        await self._create_upload(entry, body, external_base_url(request))
+                    )
                 key = found
-        return answered(await self._ingest(entry, key, body.etag, await self._guard.who(request)))
+        return success_response(await self._ingest(entry, key, body.etag, await self._guard.who(request)))
 
     async def put_upload(self, request: Request, key: str) -> Response:
         """Upload the file for an import.
@@ -130,87 +143,91 @@ class Imports:
         Send the file as the request body to the `upload_url` that `init` returned. The URL requires no token.
         The response has the file's MD5 in the `ETag` header.
         """
-        upload = self._kept.get(key)
-        if upload.writing or upload.job is not None:
-            raise Rejected(
+        upload = self._transfers.get(key)
+        if upload.is_receiving or upload.job is not None:
+            raise RejectedRequest(
                 400,
                 "the file cannot be uploaded, because another upload of it is in flight or its import has started.",
             )
-        upload.writing, upload.ready = True, False
+        upload.is_receiving, upload.is_uploaded = True, False
         try:
             await _receive(request, upload)
-            upload.ready = True
+            upload.is_uploaded = True
         finally:
             try:
-                if not upload.ready:
+                if not upload.is_uploaded:
                     await threads.run(lambda: upload.path.unlink(missing_ok=True))
             finally:
-                upload.writing = False
-        self._kept.touch(key)
+                upload.is_receiving = False
+        self._transfers.touch(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
-    async def _place(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
-        path = await self._spool.place()
-        key = self._kept.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
-        return {"filename": key, "upload_url": f"{base.rstrip('/')}{BASE}{_FILES}/{key}"}
+    async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
+        path = await self._spool.new_path()
+        key = self._transfers.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
+        return {"filename": key, "upload_url": f"{base.rstrip('/')}{BASE}{_FILES_PATH}/{key}"}
 
-    def _waiting(self, entry: DatabaseEntry, etag: str) -> str | None:
+    def _find_waiting_upload(self, entry: DatabaseEntry, etag: str) -> str | None:
         """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
 
-        def waits(one: Upload) -> bool:
+        def is_waiting(one: Upload) -> bool:
             same = (one.entry.database_id, one.etag) == (entry.database_id, etag.lower())
-            return same and one.ready and one.job is None
+            return same and one.is_uploaded and one.job is None
 
-        return self._kept.find(waits)
+        return self._transfers.find(is_waiting)
 
     async def _ingest(self, entry: DatabaseEntry, key: str, etag: str, who: str) -> dict[str, object]:
         """Start the import and return its state. A repeated request does not start it again."""
         database = await self._management.open(entry.database_id)
-        upload = self._of(entry, key)
+        upload = self._get_for_database(entry, key)
         if upload.etag != etag.lower():
-            raise Rejected(400, "the etag differs from the etag of the `init` request. Nothing was applied.")
+            raise RejectedRequest(
+                400, "the etag differs from the etag of the `init` request. Nothing was applied."
+            )
         # Do not await until the job is set. Otherwise a new upload could replace the file in between.
         if upload.job is None:
-            if not upload.ready:
-                raise Rejected(
+            if not upload.is_uploaded:
+                raise RejectedRequest(
                     400,
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
-            upload.job = self._spool.begin(lambda watch: _apply(database, upload, who, watch))
-        return await self._state(upload, upload.job, key)
+            upload.job = self._spool.start_job(lambda watch: _apply(database, upload, who, watch))
+        return await self._import_state(upload, upload.job, key)
 
     async def _poll(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
-        upload = self._of(entry, body.current_bookmark)
+        upload = self._get_for_database(entry, body.current_bookmark)
         if upload.job is None:
-            raise Rejected(400, "the import has not started. Send the `ingest` action before `poll`.")
-        return await self._state(upload, upload.job, body.current_bookmark)
+            raise RejectedRequest(400, "the import has not started. Send the `ingest` action before `poll`.")
+        return await self._import_state(upload, upload.job, body.current_bookmark)
 
-    async def _state(self, upload: Upload, job: Job[Applied], key: str) -> dict[str, object]:
+    async def _import_state(
+        self, upload: Upload, job: TransferJob[CompletedImport], key: str
+    ) -> dict[str, object]:
         await job.wait()
-        self._kept.touch(key)
-        problem = None if job.error is None else error_text(job.error)
+        self._transfers.touch(key)
+        error_message = None if job.error is None else error_text(job.error)
         state: dict[str, object] = {
             "success": True,
             "type": "import",
             "status": job.status,
             "at_bookmark": key,
             "messages": job.messages(),
-            "errors": [] if problem is None else [problem],
-            "error": problem,
+            "errors": [] if error_message is None else [error_message],
+            "error": error_message,
         }
         if job.status == "complete":
             state["result"] = _result(job.task.result())
         return state
 
-    def _of(self, entry: DatabaseEntry, key: str) -> Upload:
-        found = self._kept.get(key)
+    def _get_for_database(self, entry: DatabaseEntry, key: str) -> Upload:
+        found = self._transfers.get(key)
         if found.entry.database_id != entry.database_id:
-            raise Rejected(404, "the import belongs to another database.")
+            raise RejectedRequest(404, "the import belongs to another database.")
         return found
 
 
 async def _receive(request: Request, upload: Upload) -> None:
-    """Write the request body to the upload's file. Raises `Rejected` on a timeout or a wrong MD5."""
+    """Write the request body to the upload's file. Raises `RejectedRequest` on a timeout or a wrong MD5."""
     digest = hashlib.md5(usedforsecurity=False)
 
     def write(block: bytes) -> None:
@@ -221,35 +238,35 @@ async def _receive(request: Request, upload: Upload) -> None:
         file = await threads.run(lambda: upload.path.open("wb"), discard=lambda opened: opened.close())
         try:
             async with asyncio.timeout(limits.HTTP_FILE_SECONDS):
-                async for block in blocks_of(parts_of(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES):
+                async for block in in_blocks(stream_body(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES):
                     await threads.run(write, block)
         except TimeoutError:
-            raise Rejected(
+            raise RejectedRequest(
                 408,
                 f"the upload did not finish within {limits.HTTP_FILE_SECONDS:g} s. Upload the file again.",
             ) from None
         finally:
             await threads.run(file.close)
     if digest.hexdigest() != upload.etag:
-        raise Rejected(
+        raise RejectedRequest(
             400,
             f"the MD5 of the uploaded file is {digest.hexdigest()}, but the `init` request announced {upload.etag}. "
             "Upload the file again.",
         )
 
 
-async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch) -> Applied:
+async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch) -> CompletedImport:
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with audited(who, _ACT, upload.entry.name):
+        with audited(who, _AUDIT_ACTION, upload.entry.name):
             found = await database.import_file(upload.path, name=UNNAMED, progress=watch)
     finally:
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)
-    return Applied(found, 1000 * (time.perf_counter() - began))
+    return CompletedImport(found, 1000 * (time.perf_counter() - began))
 
 
-def _result(applied: Applied) -> dict[str, object]:
+def _result(applied: CompletedImport) -> dict[str, object]:
     file = applied.file
     meta = {
         "served_by": file.served_by,

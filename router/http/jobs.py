@@ -23,7 +23,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
 from raylite.router.features.files.transfer.moving import Step, Watch
 from raylite.router.http.error_text import error_text
-from raylite.router.http.reading import Rejected
+from raylite.router.http.reading import RejectedRequest
 
 T = TypeVar("T")
 
@@ -40,22 +40,22 @@ class Spool:
         """Delete anything that an earlier process left in the directory."""
         shutil.rmtree(folder, ignore_errors=True)
         self._folder = folder
-        self._ready = False
-        self._turn = asyncio.Lock()
+        self._has_folder = False
+        self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[object]] = set()
         self._removing: set[asyncio.Task[None]] = set()
 
-    async def place(self) -> Path:
+    async def new_path(self) -> Path:
         """Return a path for a new file.
 
         Raises `Overloaded` if the spool exceeds its quota, or `StorageFull`.
         """
-        async with self._turn:
-            return await threads.run(self._place)
+        async with self._lock:
+            return await threads.run(self._new_path)
 
-    def begin(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> Job[T]:
+    def start_job(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> TransferJob[T]:
         """Start a background job that uses the spool's files. `close` cancels it."""
-        job = Job(work)
+        job = TransferJob(work)
         self._tasks.add(job.task)
         job.task.add_done_callback(self._tasks.discard)
         return job
@@ -66,7 +66,7 @@ class Spool:
         self._removing.add(removing)
         removing.add_done_callback(self._removing.discard)
 
-    async def removed(self) -> None:
+    async def wait_for_removals(self) -> None:
         """Wait until the removals that `remove` has started are complete."""
         await asyncio.gather(*self._removing, return_exceptions=True)
 
@@ -76,19 +76,19 @@ class Spool:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self.removed()
-        async with self._turn:  # `new_path` may be creating the folder.
-            if self._ready:
-                self._ready = False
+        await self.wait_for_removals()
+        async with self._lock:  # `new_path` may be creating the folder.
+            if self._has_folder:
+                self._has_folder = False
                 await threads.run(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
-    def _place(self) -> Path:
+    def _new_path(self) -> Path:
         with translated(self._folder):
-            if not self._ready:
+            if not self._has_folder:
                 self._folder.mkdir(mode=0o700, parents=True)
-                self._ready = True
-            held = sum(map(_size, self._folder.iterdir()))
-        if held > limits.HTTP_SPOOL_BYTES:
+                self._has_folder = True
+            used_bytes = sum(map(_size, self._folder.iterdir()))
+        if used_bytes > limits.HTTP_SPOOL_BYTES:
             raise Overloaded(
                 f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
                 limits.HTTP_SPOOL_BYTES,
@@ -112,13 +112,13 @@ def _size(path: Path) -> int:
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-class Job(Generic[T]):
+class TransferJob(Generic[T]):
     """A running import or export. `work` receives a callback through which it reports its progress."""
 
     def __init__(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> None:
         self._step: Step | None = None
-        self.task = asyncio.get_running_loop().create_task(work(self._watch))
-        self.task.add_done_callback(_seen)
+        self.task = asyncio.get_running_loop().create_task(work(self._record_progress))
+        self.task.add_done_callback(_log_if_bug)
 
     async def wait(self) -> None:
         """Wait until the job ends, but for at most a second."""
@@ -147,7 +147,7 @@ class Job(Generic[T]):
         return OutcomeUnknown("the import or export job", reason)
 
     @property
-    def problem(self) -> str | None:
+    def error_message(self) -> str | None:
         """The message of `error` for the client, or None."""
         return None if self.error is None else error_text(self.error)
 
@@ -158,12 +158,12 @@ class Job(Generic[T]):
             return []
         return [f"{step.name}: {step.done:,}" + (f" of {step.total:,}" if step.total else "") + " bytes"]
 
-    def _watch(self, step: Step) -> None:
+    def _record_progress(self, step: Step) -> None:
         """Store the job's latest progress. Any thread may call this method."""
         self._step = step
 
 
-def _seen(task: asyncio.Task[T]) -> None:
+def _log_if_bug(task: asyncio.Task[T]) -> None:
     """Retrieve a job's exception, and log it if it is a bug.
 
     It is normal that no client polls for an expected error, so asyncio must not warn about it.
@@ -176,21 +176,21 @@ def _seen(task: asyncio.Task[T]) -> None:
 KEY_BYTES = 24
 
 
-class Keepable(Protocol):
+class Transfer(Protocol):
     """An import or export that a `TransferTable` can hold."""
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the transfer is in use, and so must not expire."""
         ...
 
     @property
-    def spare(self) -> bool:
+    def is_evictable(self) -> bool:
         """Whether the transfer may be dropped to free its slot for another one."""
         ...
 
     @property
-    def seconds(self) -> float:
+    def keep_seconds(self) -> float:
         """How long the transfer is kept after its last use."""
         ...
 
@@ -199,10 +199,10 @@ class Keepable(Protocol):
         ...
 
 
-K = TypeVar("K", bound=Keepable)
+K = TypeVar("K", bound=Transfer)
 
 
-class Kept(Generic[K]):
+class TransferTable(Generic[K]):
     """A gateway's imports or exports by key, ordered by their last use. A table belongs to one event loop.
 
     Args:
@@ -210,9 +210,9 @@ class Kept(Generic[K]):
         missing_advice: What the error for an unknown key tells the client to do.
     """
 
-    def __init__(self, what: str, gone: str) -> None:
-        self._what, self._gone = what, gone
-        self._held: OrderedDict[str, K] = OrderedDict()
+    def __init__(self, kind: str, missing_advice: str) -> None:
+        self._kind, self._missing_advice = kind, missing_advice
+        self._transfers: OrderedDict[str, K] = OrderedDict()
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, make: Callable[[], K]) -> str:
@@ -220,44 +220,44 @@ class Kept(Generic[K]):
 
         Raises `Overloaded` before that if no slot is free.
         """
-        if len(self._held) >= limits.HTTP_TRANSFERS and not self.give_way():
+        if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
             raise Overloaded(
-                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._what}s",
+                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._kind}s",
                 limits.HTTP_TRANSFERS,
             )
         key = secrets.token_hex(KEY_BYTES)
-        self._held[key] = make()
+        self._transfers[key] = make()
         self.touch(key)
         return key
 
     def get(self, key: str) -> K:
-        """Return a transfer and restart its expiry timer. Raises `Rejected` for an unknown key."""
-        if key not in self._held:
-            raise Rejected(
+        """Return a transfer and restart its expiry timer. Raises `RejectedRequest` for an unknown key."""
+        if key not in self._transfers:
+            raise RejectedRequest(
                 404,
-                f"unknown {self._what}: it has expired, it was started on another gateway, or this gateway has "
-                f"restarted. {self._gone}",
+                f"unknown {self._kind}: it has expired, it was started on another gateway, or this gateway has "
+                f"restarted. {self._missing_advice}",
             )
         self.touch(key)
-        return self._held[key]
+        return self._transfers[key]
 
-    def find(self, wanted: Callable[[K], bool]) -> str | None:
+    def find(self, predicate: Callable[[K], bool]) -> str | None:
         """Return the key of the first transfer that matches a predicate, or None."""
-        return next((key for key, one in self._held.items() if wanted(one)), None)
+        return next((key for key, one in self._transfers.items() if predicate(one)), None)
 
     def touch(self, key: str) -> None:
         """Restart a transfer's expiry timer, unless the transfer has already been dropped."""
-        if key not in self._held:
+        if key not in self._transfers:
             return
         if key in self._timers:
             self._timers.pop(key).cancel()
-        self._held.move_to_end(key)
+        self._transfers.move_to_end(key)
         loop = asyncio.get_running_loop()
-        self._timers[key] = loop.call_later(self._held[key].seconds, self._expire, key)
+        self._timers[key] = loop.call_later(self._transfers[key].keep_seconds, self._expire, key)
 
-    def give_way(self) -> bool:
+    def evict_one(self) -> bool:
         """Drop the least recently used evictable transfer. Return False if there is none."""
-        key = self.find(lambda one: one.spare)
+        key = self.find(lambda one: one.is_evictable)
         if key is not None:
             self._drop(key)
         return key is not None
@@ -267,16 +267,16 @@ class Kept(Generic[K]):
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        for thing in self._held.values():
-            thing.drop()
-        self._held.clear()
+        for transfer in self._transfers.values():
+            transfer.drop()
+        self._transfers.clear()
 
     def _expire(self, key: str) -> None:
-        if self._held[key].busy:
+        if self._transfers[key].is_busy:
             self.touch(key)
             return
         self._drop(key)
 
     def _drop(self, key: str) -> None:
         self._timers.pop(key).cancel()
-        self._held.pop(key).drop()
+        self._transfers.pop(key).drop()

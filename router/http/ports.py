@@ -99,7 +99,7 @@ async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: 
     return None
 
 
-async def leave_to_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
+async def authorize_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
     """Return the token's permission to query a database, or None, and whether the token may also write."""
     leave = await authorize(authorizer, token, Scope.WRITE, database)
     if leave is not None:

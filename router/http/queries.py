@@ -12,23 +12,33 @@ from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
-from raylite.router.http.conversation import ROWS_AND_COLUMNS, Conversation, entries, weight
-from raylite.router.http.counts import Counts
+from raylite.router.http.conversation import (
+    ROWS_AND_COLUMNS,
+    RequestSession,
+    estimate_response_bytes,
+    format_results,
+)
+from raylite.router.http.counts import QueryStats
 from raylite.router.http.endpoints import DATABASE, Endpoints
-from raylite.router.http.envelope import Answered, answered, failed
-from raylite.router.http.error_text import Refused, query_error_text
-from raylite.router.http.guard import Rule
+from raylite.router.http.envelope import Answered, error_response, success_response
+from raylite.router.http.error_text import RefusedQuery, query_error_text
+from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Batch, Name, QueryResult, RawResult, Sql
-from raylite.router.http.ports import Authorizer, Databases, leave_to_query
-from raylite.router.http.reading import aside, bearer, plain_name, unless_left
-from raylite.router.http.requests import Entry, Group, groups_of
+from raylite.router.http.ports import Authorizer, Databases, authorize_query
+from raylite.router.http.reading import (
+    bearer_token,
+    cancel_on_disconnect,
+    normalize_database,
+    run_off_loop_if_large,
+)
+from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
 
-BOOKMARK: Final = "x-d1-bookmark"
+BOOKMARK_HEADER: Final = "x-d1-bookmark"
 
 Session = Annotated[
     str | None,
     Header(
-        alias=BOOKMARK,
+        alias=BOOKMARK_HEADER,
         description="Runs the query in a session. Send `first-primary`, `first-unconstrained`, or a bookmark from an "
         "earlier response. The response has the session's new bookmark in the same header. Without this header, the "
         "query runs on the primary.",
@@ -36,16 +46,16 @@ Session = Annotated[
 ]
 
 
-class Queries:
+class QueryRoutes:
     """The `query` and `raw` endpoints."""
 
-    def __init__(self, databases: Databases, authorizer: Authorizer, counts: Counts) -> None:
-        self._databases, self._authorizer, self._counts = databases, authorizer, counts
+    def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
+        self._databases, self._authorizer, self._stats = databases, authorizer, stats
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Register the `query` and `raw` endpoints."""
         # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
-        rule = Rule(Scope.READ, alternatives=(Scope.WRITE,))
+        rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
         endpoints.add("POST", f"{DATABASE}/query", self.query, rule, Answered[list[QueryResult]])
         endpoints.add("POST", f"{DATABASE}/raw", self.raw, rule, Answered[list[RawResult]])
 
@@ -70,30 +80,37 @@ class Queries:
         return await self._run(request, database, body, session, ROWS_AND_COLUMNS)
 
     async def _run(
-        self, request: Request, database: str, body: Sql | Batch, session: str | None, form: str
+        self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
-        _, may_write = await leave_to_query(self._authorizer, bearer(request), plain_name(database))
-        target = await self._databases.find(plain_name(database))
+        _, may_write = await authorize_query(
+            self._authorizer, bearer_token(request), normalize_database(database)
+        )
+        target = await self._databases.find(normalize_database(database))
         sent = body.batch if isinstance(body, Batch) else [body]
-        groups = await aside(partial(_singly, sent), sum(len(one.sql) for one in sent))
-        conversation = Conversation(target, session, may_write=may_write)
+        groups = await run_off_loop_if_large(
+            partial(_one_group_per_statement, sent), sum(len(one.sql) for one in sent)
+        )
+        request_session = RequestSession(target, session, may_write=may_write)
         try:
-            asked = await unless_left(request, conversation.ask(groups))
+            asked = await cancel_on_disconnect(request, request_session.run(groups))
         except NotAllowed as error:
-            return failed(Refused(query_error_text(error)), _headers(conversation))
+            return error_response(RefusedQuery(query_error_text(error)), _headers(request_session))
         except Error as error:
-            return failed(error, _headers(conversation))
+            return error_response(error, _headers(request_session))
         statements = [one.statements[0] for one in groups]
-        self._counts.add(target.database_id, statements, asked.answer.results)
-        headers = _headers(conversation)
-        return await aside(lambda: answered(entries(asked, groups, form), headers), weight(asked))
+        self._stats.add(target.database_id, statements, asked.answer.results)
+        headers = _headers(request_session)
+        return await run_off_loop_if_large(
+            lambda: success_response(format_results(asked, groups, results_format), headers),
+            estimate_response_bytes(asked),
+        )
 
 
-def _singly(sent: Sequence[Sql]) -> list[Group]:
+def _one_group_per_statement(sent: Sequence[Sql]) -> list[StatementGroup]:
     """Return one group for each statement, so that each gets its own result. Raises `RefusedQuery`."""
-    groups = groups_of([Entry(one.sql, one.params) for one in sent])
-    return [Group((statement,)) for group in groups for statement in group.statements]
+    groups = split_entries([SqlEntry(one.sql, one.params) for one in sent])
+    return [StatementGroup((statement,)) for group in groups for statement in group.statements]
 
 
-def _headers(conversation: Conversation) -> dict[str, str]:
-    return {BOOKMARK: conversation.bookmark} if conversation.bookmark else {}
+def _headers(request_session: RequestSession) -> dict[str, str]:
+    return {BOOKMARK_HEADER: request_session.bookmark} if request_session.bookmark else {}

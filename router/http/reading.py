@@ -20,10 +20,10 @@ from raylite.policies.errors import InvalidName, ParameterError
 from raylite.policies.names import database_name
 
 T = TypeVar("T")
-_MANY_BYTES: Final = 256 << 10
+_THREAD_THRESHOLD_BYTES: Final = 256 << 10
 
 
-class Rejected(Exception):
+class RejectedRequest(Exception):
     """An error that ends a request with an HTTP status before it reaches a database.
 
     `code` is the error code of Cloudflare's API. With 0, the code follows from the status.
@@ -34,20 +34,20 @@ class Rejected(Exception):
         self.status, self.text, self.code = status, text, code
 
 
-def bearer(request: Request) -> str:
+def bearer_token(request: Request) -> str:
     """Return the bearer token of the Authorization header, or "" if there is none."""
     kind, _, token = request.headers.get("authorization", "").partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def caller_of(scope: Scope) -> str:
+def client_key(scope: Scope) -> str:
     """Return what identifies a client for the gateway's limits: its Authorization header, or else its address."""
     client = scope.get("client")
     kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
     return f"{kind.lower()} {token.strip()}".strip() or (client[0] if client else "")
 
 
-def base_of(request: Request) -> str:
+def external_base_url(request: Request) -> str:
     """Return the gateway's URL as the client sees it.
 
     A proxy that terminates TLS sets `X-Forwarded-Proto`. It may run on any machine, so the header is always
@@ -58,78 +58,78 @@ def base_of(request: Request) -> str:
     return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
 
 
-async def body_of(request: Request, most: int = limits.HTTP_BODY_BYTES) -> bytes:
+async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYTES) -> bytes:
     """Return the whole request body.
 
-    Raises `Rejected` if it exceeds `max_bytes`, is too slow or is incomplete.
+    Raises `RejectedRequest` if it exceeds `max_body_bytes`, is too slow or is incomplete.
     """
     body = bytearray()
     try:
         async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
             async for part in request.stream():
                 body += part
-                if len(body) > most:
-                    raise _large(most)
+                if len(body) > max_body_bytes:
+                    raise _too_large(max_body_bytes)
     except TimeoutError:
-        raise _slow() from None
+        raise _timed_out() from None
     except ClientDisconnect:
-        raise _cut() from None
+        raise _incomplete() from None
     return bytes(body)
 
 
-async def aside(job: Callable[[], T], size: int) -> T:
+async def run_off_loop_if_large(job: Callable[[], T], size: int) -> T:
     """Call `job` and return its result.
 
     If `size` is large, use a thread, so that other requests can proceed.
     """
-    return await asyncio.to_thread(job) if size > _MANY_BYTES else job()
+    return await asyncio.to_thread(job) if size > _THREAD_THRESHOLD_BYTES else job()
 
 
-async def unless_left(request: Request, work: Coroutine[Any, Any, T]) -> T:
+async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, T]) -> T:
     """Await `work`, but cancel it if it is slow and the client disconnects. The body must have been read.
 
-    After a disconnect, this raises `Rejected`, whose response no client receives.
+    After a disconnect, this raises `RejectedRequest`, whose response no client receives.
     """
     working = asyncio.create_task(work)
-    leaving: asyncio.Task[None] | None = None
+    disconnect: asyncio.Task[None] | None = None
     try:
         await asyncio.wait((working,), timeout=limits.LONG_QUERY_SECONDS)
         if not working.done():
-            leaving = asyncio.create_task(disconnected(request))
-            await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
+            disconnect = asyncio.create_task(wait_for_disconnect(request))
+            await asyncio.wait((working, disconnect), return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
-                raise Rejected(499, "the client disconnected")
+                raise RejectedRequest(499, "the client disconnected")
         return working.result()
     finally:
-        for task in (working, leaving):
+        for task in (working, disconnect):
             if task is not None and not task.done():
                 task.cancel()
                 await asyncio.wait((task,))
 
 
-async def disconnected(request: Request) -> None:
+async def wait_for_disconnect(request: Request) -> None:
     """Return once the client has disconnected. The body must have been read."""
     while (await request.receive())["type"] != "http.disconnect":
         pass
 
 
-async def parts_of(request: Request, most: int) -> AsyncGenerator[bytes]:
+async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[bytes]:
     """Yield the request body as it arrives.
 
-    Raises `Rejected` if it exceeds `max_bytes`, stalls or is incomplete.
+    Raises `RejectedRequest` if it exceeds `max_body_bytes`, stalls or is incomplete.
     """
     stream, size = request.stream(), 0
     while True:
-        part = await _part(stream)
+        part = await _next_part(stream)
         if part is None:
             return
         size += len(part)
-        if size > most:
-            raise _large(most)
+        if size > max_body_bytes:
+            raise _too_large(max_body_bytes)
         yield part
 
 
-async def blocks_of(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
+async def in_blocks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
     """Regroup a byte stream into blocks of at least `size` bytes. The last block can be smaller."""
     block = bytearray()
     async for part in parts:
@@ -141,26 +141,30 @@ async def blocks_of(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[b
         yield bytes(block)
 
 
-async def _part(stream: AsyncGenerator[bytes]) -> bytes | None:
+async def _next_part(stream: AsyncGenerator[bytes]) -> bytes | None:
     try:
         async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
             return await anext(stream, None)
     except TimeoutError:
-        raise _slow() from None
+        raise _timed_out() from None
     except ClientDisconnect:
-        raise _cut() from None
+        raise _incomplete() from None
 
 
-def _large(most: int) -> Rejected:
-    return Rejected(413, f"the request body is over the limit of {most:,} bytes. Nothing was run.")
+def _too_large(max_body_bytes: int) -> RejectedRequest:
+    return RejectedRequest(
+        413, f"the request body is over the limit of {max_body_bytes:,} bytes. Nothing was run."
+    )
 
 
-def _cut() -> Rejected:
-    return Rejected(400, "the client disconnected before it sent the whole request body. Nothing was run.")
+def _incomplete() -> RejectedRequest:
+    return RejectedRequest(
+        400, "the client disconnected before it sent the whole request body. Nothing was run."
+    )
 
 
-def _slow() -> Rejected:
-    return Rejected(
+def _timed_out() -> RejectedRequest:
+    return RejectedRequest(
         408,
         f"timed out after {limits.HTTP_BODY_SECONDS:g} s waiting for the request body. Nothing was run. Try again.",
     )
@@ -168,15 +172,15 @@ def _slow() -> Rejected:
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _ID: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
-_CUTS: Final = (0, 8, 12, 16, 20, 32)
+_UUID_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
 
 
 def uuid_of(database_id: str) -> str:
     """Format a database id as a UUID, as Cloudflare's routes show it."""
-    return "-".join(database_id[begin:end] for begin, end in pairwise(_CUTS))
+    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_OFFSETS))
 
 
-def plain_name(text: str) -> str:
+def normalize_database(text: str) -> str:
     """Return a database id in its internal form if `text` is one, with or without dashes.
 
     Return a name unchanged.

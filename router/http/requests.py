@@ -17,7 +17,14 @@ from raylite.actors.sqlite.sql_text import statements
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
 from raylite.policies.sql.tokens import trimmed
-from raylite.router.http.error_text import NO_STATEMENT, NO_VACUUM, TOO_BIG, TOO_LONG, WRONG_COUNT, Refused
+from raylite.router.http.error_text import (
+    NO_STATEMENT,
+    NO_VACUUM,
+    TOO_BIG,
+    TOO_LONG,
+    WRONG_COUNT,
+    RefusedQuery,
+)
 
 _BYTE: Final = range(256)
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -30,20 +37,20 @@ _TOO_MANY: Final = (
     f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
     "Split it into smaller requests."
 )
-_PARAMETER: Final = (
+_BAD_PARAMETER: Final = (
     "a parameter has an unsupported type. Nothing was run. "
     "Use null, a boolean, a number, a string, or an array of integers from 0 to 255."
 )
 
 
-class Entry(msgspec.Struct):
+class SqlEntry(msgspec.Struct):
     """One prepared statement as the binding sends it."""
 
     sql: str
     params: list[object] | None = None
 
 
-class Group(msgspec.Struct, frozen=True):
+class StatementGroup(msgspec.Struct, frozen=True):
     """The statements of one `SqlEntry`.
 
     The last one gets the entry's parameters, and its rows are the result.
@@ -52,92 +59,92 @@ class Group(msgspec.Struct, frozen=True):
     statements: tuple[Statement, ...]
 
 
-_DECODER: Final = msgspec.json.Decoder(Entry | list[Entry])
+_DECODER: Final = msgspec.json.Decoder(SqlEntry | list[SqlEntry])
 
 
-def decoded(body: bytes) -> tuple[list[Group], bool]:
+def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
     """Return the statement groups of a request body, and whether the body is a JSON array.
 
     Raises `RefusedQuery`.
     """
     try:
-        with uncollected():
-            found: Entry | list[Entry] = _DECODER.decode(_without_lone_surrogates(body))
+        with gc_paused():
+            sent_json: SqlEntry | list[SqlEntry] = _DECODER.decode(_without_lone_surrogates(body))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Refused(
+        raise RefusedQuery(
             f"invalid request body: {error}. Nothing was run. "
             'Send a JSON object with "sql" and optional "params", or an array of such objects.'
         ) from error
-    if isinstance(found, Entry):
-        return groups_of([found]), False
-    return groups_of(found), True
+    if isinstance(sent_json, SqlEntry):
+        return split_entries([sent_json]), False
+    return split_entries(sent_json), True
 
 
-_uncollected: Final = threading.Lock()
-_inside: Final[list[bool]] = []
+_gc_lock: Final = threading.Lock()
+_gc_was_enabled: Final[list[bool]] = []
 
 
 @contextmanager
-def uncollected() -> Generator[None]:
+def gc_paused() -> Generator[None]:
     """Disable the garbage collector within the block. Several threads may use this at once.
 
     Decoding can create millions of small objects, and the collector would scan the heap after every few
     thousand.
     """
-    with _uncollected:
-        _inside.append(gc.isenabled())
+    with _gc_lock:
+        _gc_was_enabled.append(gc.isenabled())
         gc.disable()
     try:
         yield
     finally:
-        with _uncollected:
-            was_enabled = _inside.pop()
-            if was_enabled and not _inside:
+        with _gc_lock:
+            was_enabled = _gc_was_enabled.pop()
+            if was_enabled and not _gc_was_enabled:
                 gc.enable()
 
 
-def groups_of(sent: Iterable[Entry]) -> list[Group]:
+def split_entries(sent: Iterable[SqlEntry]) -> list[StatementGroup]:
     """Split each entry into its statements, and bind its parameters. Raises `RefusedQuery`.
 
     As in D1, an entry with only comments and whitespace gets no group, and a request with only such entries
     is refused.
     """
-    entries, held, left = list(sent), list[Group](), limits.BATCH_STATEMENTS
-    if len(entries) > left:
-        raise Refused(_TOO_MANY)
+    entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS
+    if len(entries) > remaining:
+        raise RefusedQuery(_TOO_MANY)
     for entry in entries:
-        group = _group(entry, left)
+        group = _split_entry(entry, remaining)
         if group is not None:
-            held.append(group)
-            left -= len(group.statements)
-    if not held:
-        raise Refused(NO_STATEMENT)
-    return held
+            groups.append(group)
+            remaining -= len(group.statements)
+    if not groups:
+        raise RefusedQuery(NO_STATEMENT)
+    return groups
 
 
-def _group(entry: Entry, most: int) -> Group | None:
+def _split_entry(entry: SqlEntry, max_statements: int) -> StatementGroup | None:
     sql = _well_formed(entry.sql)
     if len(sql.encode()) > limits.SQL_BYTES:  # check before splitting, which costs time for each statement
-        raise Refused(TOO_LONG)
+        raise RefusedQuery(TOO_LONG)
     if len(entry.params or ()) > limits.PARAMETERS:
-        raise Refused(WRONG_COUNT)
-    cut = list(islice(statements(sql), most + 1))
-    if len(cut) > most:
-        raise Refused(_TOO_MANY)
-    first, *rest = map(trimmed, cut or [""])
+        raise RefusedQuery(WRONG_COUNT)
+    split = list(islice(statements(sql), max_statements + 1))
+    if len(split) > max_statements:
+        raise RefusedQuery(_TOO_MANY)
+    first, *rest = map(trimmed, split or [""])
     if not first:
         return None
-    texts = [first, *[one.lstrip() for one in rest]]
-    if any(len(one.encode()) > limits.D1_SQL_BYTES for one in texts):
-        raise Refused(TOO_LONG)
-    if any(map(is_vacuum, texts)):
-        raise Refused(NO_VACUUM)
+    sqls = [first, *[one.lstrip() for one in rest]]
+    if any(len(one.encode()) > limits.D1_SQL_BYTES for one in sqls):
+        raise RefusedQuery(TOO_LONG)
+    if any(map(is_vacuum, sqls)):
+        raise RefusedQuery(NO_VACUUM)
     params = entry.params or []
-    last = Statement(texts[-1], tuple([_value(one) for one in params]))
-    return Group((*[Statement(one) for one in texts[:-1]], last))
+    last = Statement(sqls[-1], tuple([_to_sqlite_value(one) for one in params]))
+    return StatementGroup((*[Statement(one) for one in sqls[:-1]], last))
 
 
-def _value(value: object) -> Value:
+def _to_sqlite_value(value: object) -> Value:
     """Convert a JSON parameter to a SQLite value.
 
     A number is always REAL, because JavaScript has no other kind. An array of bytes is a blob.
@@ -151,25 +158,25 @@ def _value(value: object) -> Value:
             return _real(value)
         case str():
             text = _well_formed(value)
-            return _bounded(text, len(text.encode()))
+            return _checked_size(text, len(text.encode()))
         case _:
             return _blob(value)
 
 
 def _blob(value: object) -> Value:
     if not _is_list(value):
-        raise Refused(_PARAMETER)
+        raise RefusedQuery(_BAD_PARAMETER)
     numbers = [one for one in value if type(one) is int and one in _BYTE]
     if len(numbers) != len(value):
-        raise Refused(_PARAMETER)
-    return _bounded(bytes(numbers), len(value))
+        raise RefusedQuery(_BAD_PARAMETER)
+    return _checked_size(bytes(numbers), len(value))
 
 
 def _real(value: float) -> float:
     try:
         return float(value)
     except OverflowError as error:
-        raise Refused("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
+        raise RefusedQuery("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
 
 
 def _well_formed(text: str) -> str:
@@ -185,9 +192,9 @@ def _without_lone_surrogates(body: bytes) -> bytes:
     return _LONE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
 
 
-def _bounded(value: str | bytes, size: int) -> str | bytes:
+def _checked_size(value: str | bytes, size: int) -> str | bytes:
     if size > limits.D1_VALUE_BYTES:
-        raise Refused(TOO_BIG)
+        raise RefusedQuery(TOO_BIG)
     return value
 
 

@@ -13,11 +13,11 @@ from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.moments import bookmark_in, describe, time_us
 from raylite.router.http.endpoints import DATABASE, Endpoints
-from raylite.router.http.envelope import Answered, answered
-from raylite.router.http.guard import Rule
+from raylite.router.http.envelope import Answered, success_response
+from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Moment, Name, Restored
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import plain_name
+from raylite.router.http.reading import normalize_database
 
 Timestamp = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
 GivenBookmark = Annotated[
@@ -25,18 +25,22 @@ GivenBookmark = Annotated[
 ]
 
 
-class TimeTravel:
+class TimeTravelRoutes:
     """The `time_travel/bookmark` and `time_travel/restore` endpoints."""
 
     def __init__(self, management: Management) -> None:
         self._management = management
 
-    def add_to(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: Endpoints) -> None:
         """Register the Time Travel endpoints."""
         endpoints.add(
-            "GET", f"{DATABASE}/time_travel/bookmark", self.get_bookmark, Rule(Scope.READ), Answered[Moment]
+            "GET",
+            f"{DATABASE}/time_travel/bookmark",
+            self.get_bookmark,
+            AccessRule(Scope.READ),
+            Answered[Moment],
         )
-        restoring = Rule(Scope.ADMIN, "restore")
+        restoring = AccessRule(Scope.ADMIN, "restore")
         endpoints.add("POST", f"{DATABASE}/time_travel/restore", self.restore, restoring, Answered[Restored])
 
     async def get_bookmark(self, account: Account, database: Name, timestamp: Timestamp = "") -> Response:
@@ -44,11 +48,11 @@ class TimeTravel:
 
         With `timestamp`, the bookmark identifies the last write at or before that time. Requires the `read` scope.
         """
-        opened = await self._management.open(plain_name(database))
+        opened = await self._management.open(normalize_database(database))
         if not timestamp:
-            return answered({"bookmark": await _newest(opened)})
+            return success_response({"bookmark": await _current_bookmark(opened)})
         time_us(timestamp)
-        return answered({"bookmark": (await opened.at(timestamp)).bookmark})
+        return success_response({"bookmark": (await opened.at(timestamp)).bookmark})
 
     async def restore(
         self, account: Account, database: Name, given: GivenBookmark = "", timestamp: Timestamp = ""
@@ -58,16 +62,16 @@ class TimeTravel:
         Send either `bookmark` or `timestamp`. The restore is a single write. To undo it, restore the database to the
         `previous_bookmark` in the response. Requires the `admin` scope.
         """
-        moment = _moment(given, timestamp)
-        opened = await self._management.open(plain_name(database))
-        found = await opened.restore(moment)
-        message = (
-            f"Restored the database to {describe(moment)}. To undo this, restore it to bookmark {found.undo}."
+        moment = _restore_target(given, timestamp)
+        opened = await self._management.open(normalize_database(database))
+        restored = await opened.restore(moment)
+        message = f"Restored the database to {describe(moment)}. To undo this, restore it to bookmark {restored.undo}."
+        return success_response(
+            {"bookmark": restored.bookmark, "previous_bookmark": restored.undo, "message": message}
         )
-        return answered({"bookmark": found.bookmark, "previous_bookmark": found.undo, "message": message})
 
 
-def _moment(bookmark: str, timestamp: str) -> str:
+def _restore_target(bookmark: str, timestamp: str) -> str:
     if bool(bookmark) == bool(timestamp):
         raise ParameterError("a restore requires either `bookmark` or `timestamp`, but not both")
     if bookmark and bookmark_in(bookmark) is None:
@@ -77,7 +81,7 @@ def _moment(bookmark: str, timestamp: str) -> str:
     return bookmark or timestamp
 
 
-async def _newest(database: AsyncDatabase) -> str:
+async def _current_bookmark(database: AsyncDatabase) -> str:
     session = database.with_session(FIRST_PRIMARY)
     try:
         await session.prepare("SELECT 1").run()

@@ -13,7 +13,7 @@ from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, Overlo
 from raylite.policies.tokens import Scope, Token, parts_of
 from raylite.router.http.ports import Leave
 
-_SOONEST_SECONDS = 0.2
+_MIN_REFRESH_SECONDS = 0.2
 
 
 class TokenAuthorizer:
@@ -33,43 +33,43 @@ class TokenAuthorizer:
         database_id: Callable[[str], Awaitable[str]],
     ) -> None:
         self._fetch, self._database_id = fetch, database_id
-        self._known: dict[str, Token] = {}
+        self._tokens: dict[str, Token] = {}
         self._has_fetched = False
-        self._began_at = float("-inf")
+        self._fetch_started_at = float("-inf")
         self._fetching = asyncio.Lock()
         self._waiting: Counter[str] = Counter()
 
-    async def follow(self) -> None:
+    async def refresh_forever(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
         while True:
             with contextlib.suppress(Error):
-                await self._learn()
+                await self._refresh()
             await asyncio.sleep(limits.TOKENS_SECONDS)
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Return a `Leave` if the token is valid and has the scope for the database, and None otherwise."""
         parts = parts_of(token)
-        if parts is not None and parts[0] not in self._known:
-            await self._learn(parts[0])
-        held = self.holder(token)
-        if held is None or not held.scope.includes(scope):
+        if parts is not None and parts[0] not in self._tokens:
+            await self._refresh(parts[0])
+        valid = self.valid_token(token)
+        if valid is None or not valid.scope.includes(scope):
             return None
-        if held.database_id in ("", database) or await self._is(database, held.database_id):
-            return Leave(held.database_id or database)
+        if valid.database_id in ("", database) or await self._is_same_database(database, valid.database_id):
+            return Leave(valid.database_id or database)
         return None
 
     async def who(self, token: str) -> str:
         """Return the name of a valid token, or "" for any other."""
-        held = self.holder(token)
-        return held.name if held else ""
+        valid = self.valid_token(token)
+        return valid.name if valid else ""
 
-    def holder(self, text: str) -> Token | None:
+    def valid_token(self, text: str) -> Token | None:
         """Return the cached token that `text` proves, or None if it is unknown, wrong or expired."""
         parts = parts_of(text)
-        token = self._known.get(parts[0]) if parts else None
+        token = self._tokens.get(parts[0]) if parts else None
         return token if parts and token and token.proves(parts[1], time.time_ns() // 1000) else None
 
-    async def _is(self, database: str, database_id: str) -> bool:
+    async def _is_same_database(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
 
         Both are looked up, because an undeleted database has a new id, and its former id also still works.
@@ -81,7 +81,7 @@ class TokenAuthorizer:
         except (DatabaseNotFound, InvalidName):
             return False
 
-    async def _learn(self, token_id: str = "") -> None:
+    async def _refresh(self, token_id: str = "") -> None:
         """Fetch the tokens, unless another fetch has started since this call. Fetches are rate-limited.
 
         Raises `Overloaded` if many requests wait for a fetch, so that unknown clients cannot take the request
@@ -99,14 +99,14 @@ class TokenAuthorizer:
         self._waiting[token_id] += 1
         try:
             async with self._fetching:
-                if self._began_at > called_at:
+                if self._fetch_started_at > called_at:
                     if not self._has_fetched:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
-                await asyncio.sleep(self._began_at + _SOONEST_SECONDS - called_at)
-                self._began_at = time.monotonic()
+                await asyncio.sleep(self._fetch_started_at + _MIN_REFRESH_SECONDS - called_at)
+                self._fetch_started_at = time.monotonic()
                 try:
-                    self._known = {one.token_id: one for one in await self._fetch()}
+                    self._tokens = {one.token_id: one for one in await self._fetch()}
                     self._has_fetched = True
                 except Error:
                     if not self._has_fetched:  # report the outage instead of calling the token invalid

@@ -71,7 +71,9 @@ def test_true_grants_the_requested_scope_only(tmp_path):
 def no_cluster(monkeypatch):
     monkeypatch.setattr(hosted.api, "settings", lambda: Mock(virtual=("weur",)))
     monkeypatch.setattr(hosted, "Runtime", lambda settings: AsyncMock())
-    monkeypatch.setattr(hosted, "_metrics", AsyncMock(return_value=[("queries", 1, {"database": "shop"})]))
+    monkeypatch.setattr(
+        hosted, "_collect_metrics", AsyncMock(return_value=[("queries", 1, {"database": "shop"})])
+    )
 
 
 def test_metrics_need_an_explicit_grant(no_cluster):

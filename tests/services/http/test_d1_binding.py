@@ -12,7 +12,7 @@ from tests.services.d1_client import Client, OneToken, served
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.tokens import Scope
-from raylite.router.http.requests import Entry, decoded, groups_of
+from raylite.router.http.requests import SqlEntry, decode_request, split_entries
 
 TOKEN = "x-cf-d1-session-commit-token"
 ROWS = "?resultsFormat=ROWS_AND_COLUMNS"
@@ -60,8 +60,8 @@ async def check_invalid_unicode(client: Client) -> None:
     sent = ["hi\ud83d", "\ude00\ud83d\U0001f600", "\\ud83d", "\\\ud83d"]
     stored = ["hi\ufffd", "\ufffd\ufffd\U0001f600", "\\ud83d", "\\\ufffd"]
     body = json.dumps({"sql": "SELECT ?, ?, ?, ?", "params": sent}).encode()
-    assert [*decoded(body)[0][0].statements[0].params] == stored
-    assert [*groups_of([Entry("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params] == stored
+    assert [*decode_request(body)[0][0].statements[0].params] == stored
+    assert [*split_entries([SqlEntry("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params] == stored
     select = "SELECT v, x'e9' AS b FROM t ORDER BY id"
     expected = [[7, [233]], ["c\ufffd", [233]]]
     batch = [{"sql": "INSERT INTO t (v) VALUES (CAST(x'63e9' AS TEXT))"}, {"sql": select}]

@@ -20,7 +20,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.tokens import Scope
 from raylite.router.http import requests
-from raylite.router.http.error_text import Refused, error_text
+from raylite.router.http.error_text import RefusedQuery, error_text
 
 GRAPHQL = "/client/v4/graphql"
 OPEN = {("GET", "/openapi.json"), ("HEAD", "/openapi.json")}
@@ -265,8 +265,8 @@ def test_a_defect_is_logged_and_its_request_is_none_that_clients_repeat(
 @pytest.mark.parametrize(
     ("body", "look"),
     [
-        (b'{"sql": "SELECT 1", "params": [%s 1]}' % (b"[]," * limits.PARAMETERS), "_value"),
-        (b'[%s {"sql": "SELECT 1"}]' % (b'{"sql": ""},' * limits.BATCH_STATEMENTS), "_group"),
+        (b'{"sql": "SELECT 1", "params": [%s 1]}' % (b"[]," * limits.PARAMETERS), "_to_sqlite_value"),
+        (b'[%s {"sql": "SELECT 1"}]' % (b'{"sql": ""},' * limits.BATCH_STATEMENTS), "_split_entry"),
         (b'{"sql": "%s SELECT 1"}' % (b"SELECT 1;" * limits.BATCH_STATEMENTS), "trimmed"),
     ],
 )
@@ -275,5 +275,5 @@ def test_too_many_things_in_one_request_are_refused_before_any_is_looked_at(
 ) -> None:
     """Looking at each took a gateway's loop for seconds."""
     monkeypatch.setattr(requests, look, None)
-    with pytest.raises(Refused):
-        requests.decoded(body)
+    with pytest.raises(RefusedQuery):
+        requests.decode_request(body)

@@ -25,9 +25,9 @@ from raylite.policies.errors import (
     StorageFailed,
 )
 from raylite.policies.tokens import Scope
-from raylite.router.http.envelope import failed
+from raylite.router.http.envelope import error_response
 from raylite.router.http.ports import AnyoneMay, Leave
-from raylite.router.http.reading import plain_name, uuid_of
+from raylite.router.http.reading import normalize_database, uuid_of
 
 D1 = "/client/v4/accounts/a/d1/database"
 SHOP = f"{D1}/shop"
@@ -255,13 +255,13 @@ def test_databases_are_made_listed_shown_changed_and_deleted(tmp_path: Path) -> 
 
 def test_only_what_certainly_did_not_run_has_a_status_that_clients_repeat() -> None:
     certain = [NoQuorum("shop", 2, 3), Overloaded("queries", 3), DatabaseNotFound("shop")]
-    assert [failed(one).status_code for one in certain] == [503, 429, 404]
+    assert [error_response(one).status_code for one in certain] == [503, 429, 404]
     uncertain = [
         OutcomeUnknown("shop", "no answer"), OutcomeNotKept(7), NoReply("shop", "gone"), StorageFailed("shop", "torn"),
         PartlyApplied("StatementError", "no such table", "one"),
     ]  # fmt: skip
     assert {type(one) for one in uncertain} == {one for one in _kinds(Error) if one.may_have_applied}
-    assert not {failed(one).status_code for one in uncertain} & REPEATED_BY_CLIENTS
+    assert not {error_response(one).status_code for one in uncertain} & REPEATED_BY_CLIENTS
 
 
 def _kinds(root: type[Error]) -> list[type[Error]]:
@@ -315,8 +315,8 @@ def test_an_id_with_dashes_is_the_database_that_a_token_is_for(tmp_path: Path) -
         assert (await client.post(f"{D1}/{UUID}/query", asked, **bearer)).status == 200
         assert code(await client.post(f"{D1}/{UUID[:-1]}0/query", asked, **bearer)) == (403, 10000)
 
-    served(tmp_path, case, OneToken(Scope.WRITE, databases=(plain_name(UUID),)))
-    assert uuid_of(plain_name(UUID)) == UUID
+    served(tmp_path, case, OneToken(Scope.WRITE, databases=(normalize_database(UUID),)))
+    assert uuid_of(normalize_database(UUID)) == UUID
 
 
 def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

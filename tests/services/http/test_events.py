@@ -199,13 +199,13 @@ def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, m
     monkeypatch.setattr(limits, "HTTP_STREAMS", 3)
 
     async def case(client):
-        db, gate = await shop(client), Gate(client.application, most=2)
+        db, gate = await shop(client), Gate(client.application, max_requests=2)
 
         def watch(token):
             return Stream(gate, "watch", {"sql": "SELECT max(n) AS n FROM t"}, token=token)
 
         slow, second = await watch("a").opened(), await watch("a").opened()
-        assert gate.under_way == 0
+        assert gate.in_flight == 0
         assert (await watch("a").refusal())[0] == 429
         third = await watch("b").opened()
         assert (await watch("c").refusal())[0] == 429
@@ -273,7 +273,7 @@ def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path, monkey
         while (status := (await Stream(limited, "watch", {"sql": "SELECT nope"}).refusal())[0]) == 400:
             pass
         await check(limited, status, 100_000)
-        await check(Gate(client.application, most=0), 503, 1000)
+        await check(Gate(client.application, max_requests=0), 503, 1000)
         gate = Gate(client.application)
         assert (await Stream(gate, "watch", {"sql": "SELECT nope"}, **EVENT_SOURCE).refusal())[0] == 400
         monkeypatch.setattr(limits, "HTTP_STREAMS", 0)

@@ -20,9 +20,9 @@ from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
 from raylite.policies.status import UnderWay
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.http.conversation import Conversation
+from raylite.router.http.conversation import RequestSession
 from raylite.router.http.ports import Target
-from raylite.router.http.requests import Group
+from raylite.router.http.requests import StatementGroup
 from raylite.router.query.router import Router
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
@@ -139,8 +139,8 @@ def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytes
         driver = Driver(system)
         target = Target(Router("shop", "weur", driver, driver), system.database_id)
         for may_write in (True, False):
-            reader = Conversation(target, None, may_write=may_write)
-            asked = await reader.ask([Group((Statement(f"SELECT {may_write:d} AS a"),))])
+            reader = RequestSession(target, None, may_write=may_write)
+            asked = await reader.run([StatementGroup((Statement(f"SELECT {may_write:d} AS a"),))])
             assert asked.answer.results[0].rows == [(may_write,)]
         assert texts
         assert not [sql for sql in texts if sql.startswith("SELECT")]

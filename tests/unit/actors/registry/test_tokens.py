@@ -150,7 +150,7 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
     system = System(first, other)
 
     async def case() -> None:
-        following = asyncio.create_task(system.authorizer.follow())
+        following = asyncio.create_task(system.authorizer.refresh_forever())
         assert await system.authorizer.check(first_text, Scope.WRITE, "shop")
         system.tokens.remove(first)
         async with asyncio.timeout(10):

@@ -58,17 +58,17 @@ async def ask(
 def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_lost() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = Gate(slow, most=3)
-        under_way = [asyncio.create_task(ask(gate, address=f"192.0.2.{one}")) for one in range(3)]
+        gate = Gate(slow, max_requests=3)
+        in_flight = [asyncio.create_task(ask(gate, address=f"192.0.2.{one}")) for one in range(3)]
         await asyncio.sleep(0)
         status, headers, content = await ask(gate)
         assert (status, headers["retry-after"], content["success"]) == (503, "1", False)
         assert content["error"] == content["errors"][0]["message"]
         assert "Nothing was run" in content["error"]
         slow.go_on.set()
-        assert [status for status, _, _ in await asyncio.gather(*under_way)] == [200] * 3
+        assert [status for status, _, _ in await asyncio.gather(*in_flight)] == [200] * 3
         assert (await ask(gate))[0] == 200
-        assert (slow.served, gate.under_way) == (4, 0)
+        assert (slow.served, gate.in_flight) == (4, 0)
 
     asyncio.run(case())
 
@@ -76,17 +76,17 @@ def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_los
 def test_one_caller_has_half_of_the_places_at_most_and_health_needs_none() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = Gate(slow, most=4)
-        under_way = [asyncio.create_task(ask(gate, authorization="Bearer reader")) for _ in range(2)]
+        gate = Gate(slow, max_requests=4)
+        in_flight = [asyncio.create_task(ask(gate, authorization="Bearer reader")) for _ in range(2)]
         await asyncio.sleep(0)
         assert (await ask(gate, authorization="Bearer reader"))[0] == 503
-        under_way += [asyncio.create_task(ask(gate, authorization="Bearer other")) for _ in range(2)]
+        in_flight += [asyncio.create_task(ask(gate, authorization="Bearer other")) for _ in range(2)]
         await asyncio.sleep(0)
         assert (await ask(gate, authorization="Bearer admin"))[0] == 503
-        under_way.append(asyncio.create_task(ask(gate, path="/health")))
+        in_flight.append(asyncio.create_task(ask(gate, path="/health")))
         await asyncio.sleep(0)
         slow.go_on.set()
-        assert [status for status, _, _ in await asyncio.gather(*under_way)] == [200] * 5
+        assert [status for status, _, _ in await asyncio.gather(*in_flight)] == [200] * 5
         assert (await ask(gate, authorization="Bearer reader"))[0] == 200
 
     asyncio.run(case())
@@ -134,12 +134,12 @@ def test_a_request_that_fails_or_whose_caller_leaves_makes_room() -> None:
     async def case() -> None:
         slow = Slow()
         for application in (failing, slow):
-            gate = Gate(application, most=1)
+            gate = Gate(application, max_requests=1)
             task = asyncio.create_task(ask(gate))
             await asyncio.sleep(0)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            assert gate.under_way == 0
+            assert gate.in_flight == 0
 
     asyncio.run(case())
 
@@ -170,12 +170,12 @@ def test_a_caller_that_takes_nothing_of_its_answer_gives_its_place_up(
         await asyncio.Event().wait()
 
     async def case() -> None:
-        gate = Gate(answers, most=1)
+        gate = Gate(answers, max_requests=1)
         async with asyncio.timeout(10):
             await gate(
                 {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, takes_nothing
             )
-        assert gate.under_way == 0
+        assert gate.in_flight == 0
 
     asyncio.run(case())
 

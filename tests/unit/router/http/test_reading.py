@@ -13,10 +13,10 @@ from tests.unit.virtual_loop import run
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.policies.query import Statement
-from raylite.router.http.conversation import Conversation
+from raylite.router.http.conversation import RequestSession
 from raylite.router.http.ports import Target
-from raylite.router.http.reading import Rejected, unless_left
-from raylite.router.http.requests import Group
+from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect
+from raylite.router.http.requests import StatementGroup
 
 
 def test_what_takes_long_is_cancelled_once_its_caller_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,8 +34,8 @@ def test_what_takes_long_is_cancelled_once_its_caller_has_left(monkeypatch: pyte
             ended.append("the query")
 
     async def case() -> None:
-        with pytest.raises(Rejected, match="the client disconnected"):
-            await unless_left(Request({"type": "http"}, receive), query())
+        with pytest.raises(RejectedRequest, match="the client disconnected"):
+            await cancel_on_disconnect(Request({"type": "http"}, receive), query())
         assert ended == ["the query"]
 
     asyncio.run(case())
@@ -54,7 +54,7 @@ def test_what_ends_while_its_caller_waits_is_the_answer(monkeypatch: pytest.Monk
 
     async def case() -> None:
         for seconds in (0.0, 0.05):
-            assert await unless_left(Request({"type": "http"}, receive), query(seconds)) == seconds
+            assert await cancel_on_disconnect(Request({"type": "http"}, receive), query(seconds)) == seconds
 
     asyncio.run(case())
 
@@ -64,10 +64,10 @@ def test_the_request_after_a_write_of_unknown_outcome_asks_the_primary() -> None
         world = World()
         target = Target(world.router(), DATABASE)
         world.on(PRIMARY, NoReply("it", "the connection ended"), StorageFull("/data", "no space left"))
-        first = Conversation(target, "first-unconstrained")
+        first = RequestSession(target, "first-unconstrained")
         with pytest.raises(OutcomeUnknown):
-            await first.ask([Group((Statement(WRITE),))])
-        await Conversation(target, first.bookmark).ask([Group((Statement(READ),))])
+            await first.run([StatementGroup((Statement(WRITE),))])
+        await RequestSession(target, first.bookmark).run([StatementGroup((Statement(READ),))])
         assert world.actors == [PRIMARY, PRIMARY, PRIMARY]
 
     run(case())

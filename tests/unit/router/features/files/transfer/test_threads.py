@@ -43,8 +43,8 @@ def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
 
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
     spool = Spool(tmp_path / "spool")
-    spool._place = work = Blocked()
-    assert asyncio.run(work.outlasts_cancellation(spool.place()))
+    spool._new_path = work = Blocked()
+    assert asyncio.run(work.outlasts_cancellation(spool.new_path()))
 
 
 @pytest.mark.parametrize("step", ["open", "write"])
