@@ -7,34 +7,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import shutil
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from raylite.actors.cold import pools
+from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import Access, Worker, as_problem
+from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
+from raylite.actors.cold.past import Past, copied, verify
 from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall_us
+from raylite.actors.platform.machine import boottime, wall, wall_us
 from raylite.actors.primary.archive_maintenance import Maintenance
-from raylite.actors.primary.archive_reader import ArchiveReader, scratch
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
+from raylite.actors.scheduler.past_read import read_past
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.files import full_as_error
+from raylite.actors.storage.directory import scratch_folder
+from raylite.actors.storage.files import RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, Overloaded
+from raylite.policies.errors import Corrupt, Error, NotAllowed, Overloaded
 from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
@@ -71,11 +75,12 @@ class Archiving:
     ) -> None:
         self._source, self._directory, self._clock_us = source, directory, clock_us
         self._access = access = Access(settings, database_id)
+        self._past, self._config = past, settings.config
         self._repairs = Worker(access, pools.reads())
+        self._reads, self._queries = Worker(access, pools.reads()), Worker(access, pools.queries())
         self._uploader = Uploader(access.archive(), source, Worker(access, pools.uploads()), self._held)
         self._maintenance = Maintenance(access, self._uploader, directory, settings.retention_seconds)
         self._uploader.watcher = self._maintenance
-        self._reader = ArchiveReader(access, self.flush, directory, past, settings.config)
         self._counted_bytes = 0
         self._count_timer: asyncio.TimerHandle | None = None
         self._trim_timer: asyncio.TimerHandle | None = None
@@ -174,7 +179,7 @@ class Archiving:
 
         Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
         """
-        async with scratch(self._directory) as folder:
+        async with _scratch(self._directory) as folder:
             taken = await take()
             await threads.run(_clone, taken.snapshot, folder / "live")
             write = partial(self._write_snapshot, folder / "live", taken.bookmark, self._source.epochs())
@@ -203,31 +208,83 @@ class Archiving:
             store = self._access.archive(marker_age_seconds=0.0).store
             write_snapshot(store, source, None, Run(self._repairs.nonce(), self._repairs.now))
 
-    # Reading
+    # Reading. Each `goal` is a committed entry, which is uploaded first.
 
     async def moment(self, time_us: int) -> str:
-        """See `ArchiveReader.moment`."""
-        return await self._reader.moment(self._source.newest(), time_us, self._clock_us)
+        """Return the bookmark of the newest entry that is not later than `time_us`, in microseconds since 1970.
+
+        Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
+        """
+        await self.flush(self._source.newest())
+        found = await self._reads.work(
+            partial(timeline.find, self._access.archive(), time_us, self._clock_us())
+        )
+        return str(found.bookmark)
 
     async def span(self) -> TimeSpan:
-        """See `ArchiveReader.span`."""
-        return await self._reader.span(self._source.newest())
+        """Return the range of history that can be read."""
+        await self.flush(self._source.newest())
+        found = await self._reads.work(partial(timeline.span, self._access.archive()))
+        oldest, newest = found.oldest, found.newest
+        return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
     async def read(self, query: Query, goal: Bookmark, cursor: Cursor | None = None) -> Execution:
-        """See `ArchiveReader.read`."""
-        return await self._reader.read(query, goal, cursor)
+        """Run a query on the database as it was at `goal`.
+
+        Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
+        """
+        deadline = boottime() + query.seconds
+        path = await self.file(goal)
+        ran = await self._queries.work(
+            lambda: read_past(path, query, deadline - boottime(), self._config, cursor)
+        )
+        if ran.forward:
+            raise NotAllowed(
+                "writing to a past state of the database",
+                "Write to the current database, without `at()` or `--at`, or fork the database at that point and write "
+                "to the fork.",
+            )
+        return ran
 
     async def file(self, goal: Bookmark) -> Path:
-        """See `ArchiveReader.file`."""
-        return await self._reader.file(goal)
+        """Return a file with the database as it was at `goal`. Later calls may evict it from the cache.
+
+        Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
+        """
+        await self.flush(goal)
+        archive = self._access.archive()
+        return await self._reads.work(lambda: Past(self._past, RealFiles(), wall).file(archive, goal))
 
     async def fork(self, fork_id: str, goal: Bookmark) -> int:
-        """See `ArchiveReader.fork`."""
-        return await self._reader.fork(fork_id, goal)
+        """Start the archive of a fork at `goal`, and return that entry's time in microseconds. Safe to repeat."""
+        await self.flush(goal)
+        manifest = await self._reads.work(partial(fork, self._access.archive(), fork_id, goal, boottime))
+        return manifest.state.time_us
 
     async def verify(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
-        """See `ArchiveReader.verify`."""
-        return await self._reader.verify(snapshot, goal)
+        """Compare the live database at `goal` with a restore from cold storage.
+
+        The snapshot is copied and closed first, because cold storage can be slow.
+        """
+        self._access.check()
+        async with _scratch(self._directory) as folder:
+            live = await threads.run(copied, snapshot, folder)
+            await self.flush(goal)
+            try:
+                return await self._queries.work(partial(verify, self._access.archive(), goal, live))
+            except OSError:
+                self._access.check()  # the next primary has removed the folder
+                raise
+
+
+@contextlib.asynccontextmanager
+async def _scratch(directory: Path) -> AsyncGenerator[Path]:
+    """Yield the path for a temporary folder in a copy's directory, and remove the folder afterwards."""
+    folder = scratch_folder(directory)
+    try:
+        yield folder
+    finally:
+        await threads.run(partial(shutil.rmtree, folder, ignore_errors=True))
 
 
 def _clone(snapshot: Snapshot, path: Path) -> None:
