@@ -18,8 +18,7 @@ from starlette.routing import Match, Route
 from starlette.types import Receive, Scope, Send
 
 from raylite.router.http.binding import Binding
-from raylite.router.http.counts import QueryStats
-from raylite.router.http.directory import DatabaseRoutes
+from raylite.router.http.database_routes import DatabaseRoutes
 from raylite.router.http.endpoints import Endpoints
 from raylite.router.http.envelope import error_response
 from raylite.router.http.event_stream import Streams
@@ -28,10 +27,11 @@ from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import Guard
 from raylite.router.http.imports import ImportRoutes
-from raylite.router.http.jobs import Spool
 from raylite.router.http.ports import Authorizer, Databases, Management
 from raylite.router.http.queries import QueryRoutes
+from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.time_travel import TimeTravelRoutes
+from raylite.router.http.transfers import Spool
 
 _DESCRIPTION: Final = (
     "raylite's implementation of Cloudflare's REST API for D1. The `x-d1-bookmark` header runs a query in a session. "

@@ -22,21 +22,21 @@ from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
-from raylite.router.http.conversation import (
-    RequestSession,
-    estimate_response_bytes,
-    failure_body,
-    format_results,
-)
-from raylite.router.http.counts import QueryStats
 from raylite.router.http.error_text import RefusedQuery, query_error_text
 from raylite.router.http.ports import Authorizer, Databases, Target, authorize_query
+from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
     cancel_on_disconnect,
     read_body,
     run_off_loop_if_large,
+)
+from raylite.router.http.request_session import (
+    RequestSession,
+    estimate_response_bytes,
+    failure_body,
+    format_results,
 )
 from raylite.router.http.requests import decode_request
 

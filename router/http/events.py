@@ -22,8 +22,6 @@ from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.api import AsyncChanges, Change, feed_info
 from raylite.router.features.feed.filter import NOW, TableFilter
 from raylite.router.features.live.queries import ResultPoller
-from raylite.router.http.conversation import estimate_response_bytes, format_results, json_value, open_session
-from raylite.router.http.counts import QueryStats
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.error_text import RefusedQuery
 from raylite.router.http.event_source import is_event_source
@@ -32,11 +30,18 @@ from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Name, Sql
 from raylite.router.http.ports import Authorizer, Databases, authorize_query
 from raylite.router.http.queries import BOOKMARK_HEADER
+from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
     normalize_database,
     run_off_loop_if_large,
+)
+from raylite.router.http.request_session import (
+    estimate_response_bytes,
+    format_results,
+    json_value,
+    open_session,
 )
 from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
 

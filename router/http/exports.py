@@ -23,10 +23,10 @@ from raylite.router.features.files.transfer.moving import Exported, Watch
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule, Guard, audited
-from raylite.router.http.jobs import Spool, TransferJob, TransferTable
 from raylite.router.http.models import Account, DumpOptions, ExportBody, ExportState, Name
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_database
+from raylite.router.http.transfers import Spool, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "export"
 _SQL_MEDIA_TYPE: Final = "application/sql"

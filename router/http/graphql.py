@@ -18,12 +18,12 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import time_us
-from raylite.router.http.counts import QueryStats, QueryTotals
 from raylite.router.http.endpoints import Endpoints
 from raylite.router.http.envelope import without_surrogates
 from raylite.router.http.guard import AccessRule, Guard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
 from raylite.router.http.ports import Management
+from raylite.router.http.query_stats import QueryStats, QueryTotals
 from raylite.router.http.reading import normalize_database, uuid_of
 
 _QUERY_GROUPS: Final = "d1QueriesAdaptiveGroups"

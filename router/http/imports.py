@@ -29,7 +29,6 @@ from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
 from raylite.router.http.guard import AccessRule, Guard, audited
-from raylite.router.http.jobs import Spool, TransferJob, TransferTable
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import (
@@ -39,6 +38,7 @@ from raylite.router.http.reading import (
     normalize_database,
     stream_body,
 )
+from raylite.router.http.transfers import Spool, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "import"
 _FILES_PATH: Final = "/d1-uploads"

@@ -12,24 +12,24 @@ from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
-from raylite.router.http.conversation import (
-    ROWS_AND_COLUMNS,
-    RequestSession,
-    estimate_response_bytes,
-    format_results,
-)
-from raylite.router.http.counts import QueryStats
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import RefusedQuery, query_error_text
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Batch, Name, QueryResult, RawResult, Sql
 from raylite.router.http.ports import Authorizer, Databases, authorize_query
+from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
     normalize_database,
     run_off_loop_if_large,
+)
+from raylite.router.http.request_session import (
+    ROWS_AND_COLUMNS,
+    RequestSession,
+    estimate_response_bytes,
+    format_results,
 )
 from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
 

@@ -22,7 +22,7 @@ from raylite.router.cli.ui import table_sql
 from raylite.router.execution.background import background
 from raylite.router.features.files.tables.arrow_batches import from_arrow
 from raylite.router.features.vectors.search import search_statement
-from raylite.router.http import directory
+from raylite.router.http import database_routes
 
 ROWS = 1200
 STORED = dict(enumerate(vectors(ROWS), 1))
@@ -192,7 +192,7 @@ def test_internal_tables_stay_out_of_table_lists(indexed):
         f"SELECT name FROM sqlite_schema WHERE {dot_commands._IS_USERS}",
     ):
         assert [row[0] for row in indexed.execute(listing) if not row[0].startswith("sqlite_")] == ["docs"]
-    assert indexed.execute(directory._COUNT_TABLES_SQL).rows == [(1,)]
+    assert indexed.execute(database_routes._COUNT_TABLES_SQL).rows == [(1,)]
 
 
 def test_arrow_lists_and_tensors_of_float32_load_as_vectors():

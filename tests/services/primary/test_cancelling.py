@@ -20,8 +20,8 @@ from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
 from raylite.policies.status import UnderWay
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.http.conversation import RequestSession
 from raylite.router.http.ports import Target
+from raylite.router.http.request_session import RequestSession
 from raylite.router.http.requests import StatementGroup
 from raylite.router.query.router import Router
 

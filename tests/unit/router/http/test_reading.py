@@ -13,9 +13,9 @@ from tests.unit.virtual_loop import run
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.policies.query import Statement
-from raylite.router.http.conversation import RequestSession
 from raylite.router.http.ports import Target
 from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect
+from raylite.router.http.request_session import RequestSession
 from raylite.router.http.requests import StatementGroup
 
 

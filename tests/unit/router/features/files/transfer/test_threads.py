@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from raylite.router.features.files.transfer.moving import on_thread
 from raylite.router.http import imports
-from raylite.router.http.jobs import Spool
+from raylite.router.http.transfers import Spool
 
 
 class Blocked:
