@@ -7,10 +7,11 @@ import enum
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from raylite.actors.hosting import Hosting
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.registry_client import Registrar
-from raylite.actors.service.service import Hosting, Surroundings
+from raylite.actors.service.service import Service, Surroundings
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
@@ -48,9 +49,10 @@ class Guest:
         self.started_at = 0.0
         self.left_waiting, self.stopped = asyncio.Event(), asyncio.Event()
 
-    def start(self, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]) -> Copy:
+    def start(
+        self, host: Service, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]
+    ) -> Copy:
         """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
-        host = hosting.host
         around = GuestSurroundings(host.around, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
             self.service = Primary(self.config, host.settings, around, hosting)

@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raylite.actors.host.guest import Copy, Guest, GuestState
+from raylite.actors.hosting import Hosting
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.service import Hosting
+from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
@@ -45,8 +46,8 @@ class Guests:
         closed: The number of guests that have stopped.
     """
 
-    def __init__(self, hosting: Hosting, needs_registry: Callable[[], None]) -> None:
-        self._hosting, self._needs_registry = hosting, needs_registry
+    def __init__(self, host: Service, hosting: Hosting, needs_registry: Callable[[], None]) -> None:
+        self._host, self._hosting, self._needs_registry = host, hosting, needs_registry
         self._assigned: dict[str, Guest] = {}
         self._stopping: dict[str, Guest] = {}
         self._closed_at: OrderedDict[str, int] = OrderedDict()
@@ -180,7 +181,7 @@ class Guests:
     def _start(self, guest: Guest) -> None:
         guest.started_at = boottime()
         self._opening.add(guest)
-        self._hosting.host.hold(self._await_open(guest, guest.start(self._hosting, self._ended)))
+        self._host.hold(self._await_open(guest, guest.start(self._host, self._hosting, self._ended)))
 
     async def _await_open(self, guest: Guest, service: Copy) -> None:
         with contextlib.suppress(TimeoutError):
@@ -202,7 +203,7 @@ class Guests:
             guest.failures = 0
         delay = RESTART.delay(guest.failures, machine.here.random())
         guest.failures += 1
-        self._hosting.host.hold(self._ask_to_restart(guest, delay))
+        self._host.hold(self._ask_to_restart(guest, delay))
 
     async def _ask_to_restart(self, guest: Guest, delay: float) -> None:
         await guest.stopped.wait()
@@ -220,7 +221,7 @@ class Guests:
         try:
             guest.fence()
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
-            self._hosting.host.around.crash(error)
+            self._host.around.crash(error)
         task = asyncio.get_running_loop().create_task(self._release(guest))
         self._stops.add(task)
         task.add_done_callback(self._stops.discard)
@@ -232,7 +233,7 @@ class Guests:
         except Error:  # a thread still uses the files, so the directory stays locked
             self._note_stuck(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
-            self._hosting.host.around.crash(error)
+            self._host.around.crash(error)
         else:
             self.closed += 1
             if self._stopping.get(guest.name) is guest:

@@ -15,10 +15,10 @@ from raylite.actors.host.guests import Guests
 from raylite.actors.host.load import Load, Positions
 from raylite.actors.host.monitor import Monitor
 from raylite.actors.host.uploads import flush_all
+from raylite.actors.hosting import Hosting
 from raylite.actors.platform import machine, threads
 from raylite.actors.primary.primary import Primary
-from raylite.actors.scheduler.resources import SharedSqlite
-from raylite.actors.service.service import Hosting, Service, Surroundings
+from raylite.actors.service.service import Service, Surroundings
 from raylite.policies import limits
 from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
 from raylite.policies.status import ActorStatus, UnderWay
@@ -51,9 +51,9 @@ class Host(Service):
         super().__init__(name, region, settings, around)
         descriptors = descriptors or machine.here.descriptors() - _OWN_DESCRIPTORS
         self._capacity = max(1, min(settings.config.host_capacity, descriptors // GUEST_DESCRIPTORS))
-        self._sqlite = SharedSqlite(name, settings.config, around.crash)
+        self._hosting = Hosting.shared(self)
         self._needs_registry = asyncio.Event()
-        self.guests = Guests(Hosting(self, self._sqlite), self._needs_registry.set)
+        self.guests = Guests(self, self._hosting, self._needs_registry.set)
         self._followers = FollowerWatch(self, self._primaries)
         self._load, self._positions, self._monitor = Load(), Positions(), Monitor()
         self._needs_registry.set()
@@ -134,7 +134,7 @@ class Host(Service):
         """Stop the guests while they can still release their leases, then the host."""
         await self.guests.stop()
         await super().stop()
-        await self._sqlite.stop()
+        await self._hosting.stop()
 
     def _current_capacity(self) -> int:
         """Shrink the capacity while the guests' buffers exceed their budget, so that idle guests hibernate."""

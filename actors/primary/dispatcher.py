@@ -79,7 +79,7 @@ class Dispatcher:
         self._queries: dict[Request, Later[Answer | Failure]] = {}
         self._jobs: dict[Request, asyncio.Future[tuple[Ran, Bookmark]]] = {}
         self._is_stuck = False
-        self._admission = workers.shared.admission if workers.shared else None
+        self._admission = workers.resources.admission
         self._admitted = self._drains = 0
         self.drained_until = 0.0
         self._job_factories, self._after_write = job_factories, after_write
@@ -226,7 +226,7 @@ class Dispatcher:
         try:
             if (self._drains or now < self.drained_until) and not (goes_on or checks_key):
                 raise NotPrimary(self._name, self._replicator.core.epoch)
-            if self._admission is not None and not goes_on:
+            if not goes_on:
                 self._admission.check(self._name, self._admitted)
             self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, now, goes_on=goes_on)
         except Error as error:
@@ -234,13 +234,11 @@ class Dispatcher:
             self._idleness.add(-1)
             raise
         self._admitted += 1
-        if self._admission is not None:
-            self._admission.add(1)
+        self._admission.in_flight += 1
 
     def _dismiss(self) -> None:
         self._admitted -= 1
-        if self._admission is not None:
-            self._admission.add(-1)
+        self._admission.in_flight -= 1
         self._idleness.add(-1)
         self._gate.dismissed()
 

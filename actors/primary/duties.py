@@ -27,11 +27,11 @@ class Duties:
         self._service = service
         self._restore_check: RestoreCheck | None = None
         self.replacing = Replacing(
-            replicator, registrar, service.ask_once, members if service.hosting else None
+            replicator, registrar, service.ask_once, members if service.is_guest else None
         )
         service.hold(Rejoining(replicator).run())
         service.hold(self.replacing.run())
-        if service.hosting is None:
+        if not service.is_guest:
             service.hold(service.around.keep_spare(service.path("spare")))
 
     def start_restore_checks(self, verify: Callable[[], Awaitable[Verified]], directory: Path) -> None:

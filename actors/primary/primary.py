@@ -14,11 +14,11 @@ from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.features.calls.jobs import Calls
-from raylite.actors.features.calls.pool import FunctionPool
 from raylite.actors.features.calls.run import CallSite
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.features.vectors.indexing import VectorIndexing
+from raylite.actors.hosting import Hosting
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.primary.archiving import Archiving, CommittedLog, as_problem
@@ -37,7 +37,7 @@ from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.registry_client import Registrar
-from raylite.actors.service.service import Hosting, Service, Surroundings
+from raylite.actors.service.service import Service, Surroundings
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
@@ -72,9 +72,12 @@ class Primary(Service):
         self, config: PrimaryConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
     ) -> None:
         self.config = config
-        super().__init__(self._actor_name(), config.region, settings, around, primary=True, hosting=hosting)
+        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, around.crash)
+        super().__init__(
+            self._actor_name(), config.region, settings, around, primary=True, host=self.hosting.host
+        )
         self._hand_over = HandOver(self._commit)
-        self._workers = Workers(config.database, around.crash, hosting.sqlite if hosting else None)
+        self._workers = Workers(config.database, around.crash, self.hosting.resources)
         self._directory: Directory | None = None
         self.replicator: Replicator | None = None
         self._writer: EntryWriter | None = None
@@ -119,7 +122,7 @@ class Primary(Service):
                     return self._watch(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
-                    if self.hosting is None:
+                    if not self.is_guest:
                         response = self._dispatcher.submit(payload, caller=connection)
                     else:
                         response = self._submit_on_demand(self._dispatcher, payload, connection)
@@ -148,7 +151,9 @@ class Primary(Service):
             raise NotPrimary(self.config.database, self._epoch())
         self.idleness.end()
         if self.watchers is None:
-            self.watchers = Watchers(self, self._progress, self.idleness, primary=True)
+            self.watchers = Watchers(
+                self, self.hosting.watch_budget, self._progress, self.idleness, primary=True
+            )
         return self.watchers.submit(query, watch)
 
     def _progress(self) -> tuple[Bookmark, History]:
@@ -352,8 +357,7 @@ class Primary(Service):
             config.database, spool.folder, self.settings.config, self.served, self._opening.damaged
         )
         self.idleness.holds += self._transfers.any_open, self._cursors.any_open
-        lease_seconds, hosted = self.settings.config.lease_seconds, self.hosting is not None
-        core = create_core(config, self._directory, lease_seconds, hosted=hosted)
+        core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
         self.replicator = Replicator(self, self, core)
         self.hold(Finding(core.takeover, self.registrar(), self.ask_once).run())
 
@@ -394,12 +398,13 @@ class Primary(Service):
                 self._directory.path,
                 self.path("past"),
                 self._time_us,
-                defer=self.hosting is not None,
+                defer=self.is_guest,
             )
         damaged = partial(self._damaged, generation)
         config = self.settings.config
-        pool = self.hosting.sqlite.functions if self.hosting else FunctionPool(config, 1)
-        self._calls = Calls(CallSite(self.config.database, self.name, self.region, config, pool))
+        self._calls = Calls(
+            CallSite(self.config.database, self.name, self.region, config, self.hosting.functions)
+        )
         indexing = VectorIndexing(database_id, self._file, self._opening, self.hold)
         self._dispatcher = Dispatcher(
             self,
@@ -426,8 +431,9 @@ class Primary(Service):
         await self.on_open()
 
     def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
-        hosted = self.hosting is not None
-        return PrimaryFile(generation, writer, self._hand_over.put, self.settings.config, hosted=hosted)
+        return PrimaryFile(
+            generation, writer, self._hand_over.put, self.settings.config, hosted=self.is_guest
+        )
 
     def _damaged(self, generation: Generation, error: Exception) -> None:
         """Restart with an empty file, unless that was just done. Then the corruption is in the log itself."""
@@ -445,7 +451,7 @@ class Primary(Service):
     async def on_open(self) -> None:
         """Called once queries can run."""
         seconds = self.settings.hibernate_seconds
-        if seconds and self.hosting is None:  # the registry learns of idle guests from their host
+        if seconds and not self.is_guest:  # the registry learns of idle guests from their host
             self.hold(ask_for_rest(self.idleness, self.registrar(), self.config.database_id, seconds))
 
     async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
@@ -568,14 +574,13 @@ class Primary(Service):
             await self._transfers.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
-        if self._calls is not None and self.hosting is None:
-            await self._calls.site.pool.stop()
         if self._cursors is not None:
             await self._cursors.close()
         file, self._file = self._file, None
         if file is not None:
             await self._workers.run(file.close)
-        await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)
+        await self._workers.stop()
+        await self.hosting.release()
         if self._directory is not None:
             self._directory.release()
 

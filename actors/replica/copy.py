@@ -207,13 +207,13 @@ class ReplicaCopy:
         That is done when it returns None; while the thread has something to do, it is one more thing for that. They are
         never refused, for the core's log counts them already; the leader bounds what is on its way.
         """
-        is_hosted = self._workers.shared is not None
-        if self._writer or (is_hosted and not (self._workers.may_block_loop and _is_small(changes))):
+        workers = self._workers
+        may_run_inline = workers.resources.allows_inline or (workers.may_block_loop and _is_small(changes))
+        if self._writer or not may_run_inline:
             return self._writer.run(partial(self._applying.apply, changes))
         began = boottime()
         self._applying.apply(changes)
-        if is_hosted:
-            self._workers.blocked_loop(boottime() - began)
+        workers.blocked_loop(boottime() - began)
         return None
 
     async def take_back(self) -> Bookmark:
@@ -277,7 +277,7 @@ class ReplicaCopy:
         if file is not None:
             await self._writer.run(self._snapshots.close)
             await self._writer.run(file.close)
-        await self._workers.stop(limits.CLOSE_DATABASE_SECONDS)
+        await self._workers.stop()
         if self._directory is not None:
             self._directory.release()
 

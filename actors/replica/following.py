@@ -38,9 +38,9 @@ class Following:
             on_up=self._follow,
             on_down=lambda: None,
             handler=self._stream,
-            backoff=GUEST_REDIAL if service.hosting else None,
+            backoff=GUEST_REDIAL if service.is_guest else None,
         )
-        if service.hosting is None:  # clients never read a guest's file, and the registry supervises hosts
+        if not service.is_guest:  # clients never read a guest's file, and the registry supervises hosts
             service.hold(self._keep_watch())
 
     def close(self) -> None:

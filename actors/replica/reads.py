@@ -21,20 +21,15 @@ class PendingReads:
 
     async def run(self, pool: ReadPool, request: Request) -> Found:
         """Run a read in the pool and return its result. Raises `Overloaded` if the replica's host is full."""
-        if pool.shared is None:
-            return await self._submit(pool, request)
-        pool.shared.admission.check(pool.name, len(self._results))
-        pool.shared.admission.add(1)
-        try:
-            return await self._submit(pool, request)
-        finally:
-            pool.shared.admission.add(-1)
-
-    def _submit(self, pool: ReadPool, request: Request) -> asyncio.Future[Found]:
+        pool.admission.check(pool.name, len(self._results))
         result: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
         self._results[request] = result
-        pool.submit(request)
-        return result
+        pool.admission.in_flight += 1
+        try:
+            pool.submit(request)
+            return await result
+        finally:
+            pool.admission.in_flight -= 1
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Deliver the result at once, because a replica shows only entries that have a quorum."""

@@ -18,6 +18,7 @@ from raylite.actors.core import replica as core
 from raylite.actors.core.history import History
 from raylite.actors.features.files.transfers import Exports, Taken
 from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.hosting import Hosting
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.platform.shutdown import Shutdown
@@ -30,7 +31,7 @@ from raylite.actors.scheduler.read_pool import Found
 from raylite.actors.scheduler.request import Request
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Hosting, Service, Surroundings
+from raylite.actors.service.service import Service, Surroundings
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.spool import Spool
@@ -62,11 +63,16 @@ class Replica(Service):
         self, config: ReplicaConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
     ) -> None:
         self.config = config
+        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, around.crash)
         super().__init__(
-            replica_name(config.database, config.region), config.region, settings, around, hosting=hosting
+            replica_name(config.database, config.region),
+            config.region,
+            settings,
+            around,
+            host=self.hosting.host,
         )
         self._reads = PendingReads(self.crash_soon)
-        workers = Workers(config.database, around.crash, hosting.sqlite if hosting else None)
+        workers = Workers(config.database, around.crash, self.hosting.resources)
         self._copy = ReplicaCopy(config.database_id, config.database, settings, workers, self._reads)
         self._shown = Shown(origin(config.database_id))
         self._following: Following | None = None
@@ -80,7 +86,7 @@ class Replica(Service):
 
     async def up(self) -> None:
         """Return once a guest's copy is open or has failed, or after a while. A host paces its guests by this."""
-        if self.hosting is not None:
+        if self.is_guest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.START_SECONDS):
                     await self._decided.wait()
@@ -133,7 +139,9 @@ class Replica(Service):
 
     def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if self.watchers is None:
-            self.watchers = Watchers(self, self._progress, self.idleness, primary=False)
+            self.watchers = Watchers(
+                self, self.hosting.watch_budget, self._progress, self.idleness, primary=False
+            )
             self._shown.on_show = self.watchers.committed
         return self.watchers.submit(query, watch)
 
@@ -298,6 +306,7 @@ class Replica(Service):
         if self._cursors is not None:
             await self._cursors.close()
         await self._copy.close()
+        await self.hosting.release()
 
     async def check(self) -> CopyCheck:
         """This copy, read whole; raises `Unreachable` before it can serve."""

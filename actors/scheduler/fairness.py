@@ -1,9 +1,8 @@
-"""Limits of a host that one guest cannot use up. Everything here belongs to the host's event loop."""
+"""Limits that the databases of a process share, and that no one of them can use up. All belong to the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -16,41 +15,41 @@ RESERVED_QUERIES: Final = 8
 """Queries that a guest may have in flight while the host is more than half full. 1,000 guests fit in the reserve."""
 
 Holder = Callable[[], None]
-"""Identifies a guest, and tells it to try `FairSlots.take` again."""
+"""A callback that identifies a database, and tells it to try `FairSlots.take` again."""
 
 
 class Admission:
-    """Counts the queries in flight in one host."""
+    """Limits the queries in flight in one process.
 
-    def __init__(self) -> None:
-        self._total = 0
+    Attributes:
+        in_flight: The number of queries in flight. A database adds each query that it admits, and subtracts it later.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit, self.in_flight = limit, 0
 
     def check(self, database: str, own: int) -> None:
-        """Raise `Overloaded` unless a guest with `own` queries in flight may start another."""
-        limit = HOST_QUERIES if own < RESERVED_QUERIES else HOST_QUERIES // 2
-        if self._total >= limit:
+        """Raise `Overloaded` unless a database with `own` queries in flight may start another."""
+        limit = self._limit if own < RESERVED_QUERIES else self._limit // 2
+        if self.in_flight >= limit:
             what = (
                 f"the host of database {database!r} has reached its limit of {limit:,} queries in flight, "
                 f"and {own:,} of them belong to this database"
             )
             raise Overloaded(what, limit, SEE_QUERIES)
 
-    def add(self, count: int) -> None:
-        """Count queries that were admitted, or with a negative count, that have ended."""
-        self._total += count
-
 
 class FairSlots:
-    """A counting semaphore. A free slot goes to the guest that has waited longest, first among those that hold none.
+    """A counting semaphore. A free slot goes to the database that has waited longest, first among those that hold none.
 
     Args:
         limit: The number of slots.
-        further_limit: A guest that holds a slot gets another only while fewer than this are in use.
+        further_limit: A database that holds a slot gets another only while fewer than this are in use.
     """
 
     def __init__(self, limit: int, further_limit: int) -> None:
         self._limit, self._further_limit = limit, further_limit
-        self._held = Counter[Holder]()
+        self._held: dict[Holder, int] = {}
         self._used = 0
         self._waiting: dict[Holder, None] = {}
         self._offered: set[Holder] = set()
@@ -59,7 +58,7 @@ class FairSlots:
         """Take a slot if possible. Otherwise the holder is called when a slot is reserved for it."""
         if holder in self._offered:
             self._offered.remove(holder)
-        elif self._has_room(holder):
+        elif self._has_free_slot(holder):
             self._add(holder)
         else:
             self._waiting[holder] = None
@@ -69,13 +68,12 @@ class FairSlots:
     def release(self, holder: Holder) -> None:
         """Give a slot back."""
         self._used -= 1
-        self._held[holder] -= 1
-        if not self._held[holder]:
-            del self._held[holder]
+        if remaining := self._held.pop(holder) - 1:
+            self._held[holder] = remaining
         while self._waiting:
             first = next((one for one in self._waiting if one not in self._held), None)
             first = first or next((one for one in self._waiting if one not in self._offered), None)
-            if first is None or not self._has_room(first):
+            if first is None or not self._has_free_slot(first):
                 break
             self._add(first)
             self._offered.add(first)
@@ -85,12 +83,12 @@ class FairSlots:
         """Stop waiting for a slot."""
         self._waiting.pop(holder, None)
 
-    def _has_room(self, holder: Holder) -> bool:
+    def _has_free_slot(self, holder: Holder) -> bool:
         return self._used < (self._further_limit if holder in self._held else self._limit)
 
     def _add(self, holder: Holder) -> None:
         self._waiting.pop(holder, None)
-        self._held[holder] += 1
+        self._held[holder] = self._held.get(holder, 0) + 1
         self._used += 1
 
     def _offer(self, holder: Holder) -> None:

@@ -52,16 +52,17 @@ _PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
 
 
 class IsolatedReader:
-    """A read-only connection in a child process, which starts on demand. It runs one query at a time.
+    """A child process that runs one read-only query at a time. The process starts on demand.
 
     Args:
-        path: The database file. Another connection must keep it open in WAL mode. Empty if each query names a file.
         config: The limits that apply to queries.
-        on_primary: Whether the child opens the file with `Engine.beside` rather than `Engine.reader`.
+        keeps_file_open: Whether the child keeps its connection between queries, which must then name the same file.
+            Otherwise it closes the file before it responds.
     """
 
-    def __init__(self, path: str, config: Config, *, on_primary: bool) -> None:
-        self._path, self._config, self._on_primary = path, config, on_primary
+    def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
+        self._config, self._keeps_file_open = config, keeps_file_open
+        self._open_file: File | None = None
         self._lock = threading.Lock()
         self._child: _Child | None = None
         self._interrupted = self._closed = False
@@ -72,20 +73,20 @@ class IsolatedReader:
         child = self._child
         return None if child is None else child.process.pid
 
-    def execute(
-        self, query: Query, seconds: float, counters: tuple[int, int, int], file: File | None = None
-    ) -> Execution:
+    def execute(self, query: Query, seconds: float, counters: tuple[int, int, int], file: File) -> Execution:
         """Run a query, and block until it ends. `seconds` includes the time to start the child.
 
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
         or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_counters`.
 
-        With `file`, the child opens that database for this query alone, and closes it before it responds.
+        Another connection must keep `file` open in WAL mode.
         """
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
         request = Request(query, time.monotonic() + seconds, counters, file)
         with self._lock:
             self._interrupted = False
+            if self._keeps_file_open:
+                self._open_file = file
             try:
                 check(query)  # some invalid values cannot be encoded
                 return self._execute(request, seconds)
@@ -95,6 +96,12 @@ class IsolatedReader:
     def interrupt(self) -> None:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
         self._interrupted = True
+
+    def close_file(self, file: File) -> None:
+        """End the child if it may have this file open. The reader must not be running a query."""
+        if self._open_file == file:
+            with self._lock:
+                self._kill()
 
     def close(self) -> None:
         """Interrupt the running query, then kill and reap the child. Any thread may call this, more than once."""
@@ -123,7 +130,7 @@ class IsolatedReader:
                 raise Unreachable(_CHILD, f"the process ended unexpectedly with {how}")
 
     def _start(self) -> _Child:
-        setup = Setup(os.fsencode(self._path), self._config, self._on_primary, os.getpid(), IDLE_SECONDS)
+        setup = Setup(self._config, self._keeps_file_open, os.getpid(), IDLE_SECONDS)
         try:
             return _Child(setup)
         except OSError as error:

@@ -66,7 +66,7 @@ class _Server:
         (size,) = HEADER.unpack(self._receive(HEADER.size))
         request = REQUEST_DECODER.decode(self._receive(size))
         try:
-            engine = self._open() if request.file is None else self._connect(request.file)
+            engine = self._engine = self._engine or self._connect(request.file)
         except Error as error:
             return Execution([], False, error)
         engine.set_counters(request.counters)
@@ -74,14 +74,10 @@ class _Server:
         signal.setitimer(signal.ITIMER_REAL, seconds + _ALARM_SECONDS)
         execution = engine.execute(request.query, seconds)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        if request.file is not None:  # the next query may be another tenant's
+        if not self._setup.keeps_file_open:
+            self._engine = None
             engine.close()
         return execution
-
-    def _open(self) -> Engine:
-        if self._engine is None:
-            self._engine = self._connect(File(self._setup.path, self._setup.on_primary))
-        return self._engine
 
     def _connect(self, file: File) -> Engine:
         connect = Engine.beside if file.on_primary else Engine.reader

@@ -16,17 +16,16 @@ HEADER: Final = struct.Struct("<Q")
 
 
 class Setup(msgspec.Struct, frozen=True):
-    """What the child needs to open the database. It is passed on the command line, as JSON."""
+    """What the child needs to know. It is passed on the command line, as JSON."""
 
-    path: bytes
     config: Config
-    on_primary: bool
+    keeps_file_open: bool
     parent_pid: int
     idle_seconds: float
 
 
 class File(msgspec.Struct, frozen=True, array_like=True):
-    """A database that a host's child opens for one query."""
+    """A database file, and whether it is a primary's or a replica's."""
 
     path: bytes
     on_primary: bool
@@ -35,14 +34,13 @@ class File(msgspec.Struct, frozen=True, array_like=True):
 class Request(msgspec.Struct, frozen=True, array_like=True):
     """One query. The response is an `Execution`.
 
-    `deadline` is on the `time.monotonic` clock, which all processes of a machine share. With `file`, the query
-    reads that database instead of the one in `Setup`.
+    `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
     """
 
     query: Query
     deadline: float
     counters: tuple[int, int, int]
-    file: File | None = None
+    file: File
 
 
 def _decode_error(_kind: type, value: Any) -> errors.Error:

@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import queue
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from raylite.actors.platform import machine
 
 T = TypeVar("T")
 
 WATCH_SECONDS: Final = 0.01
-"""Interval at which the loop looks at running jobs."""
+"""Interval at which the event loop checks the running jobs."""
 STUCK_WATCH_SECONDS: Final = 0.25
-"""Interval at which it looks at a job that does not end."""
+"""Interval at which the event loop checks a job that cannot be stopped."""
 _FIRST_POLL_SECONDS: Final = 0.001
 
 
 class Job(Generic[T]):
-    """A function that runs on a worker thread. `done` and `watch` are called on the loop."""
+    """A function that runs on a worker thread.
 
-    __slots__ = ("_error", "_function", "_result", "detached", "done", "ended", "watch")
+    Attributes:
+        done: Called on the loop with the finished job.
+        watch: Called on the loop every `WATCH_SECONDS` while the job runs.
+        ended: A lock that the thread releases when the function has returned.
+        is_detached: Whether the thread must wake the loop, because the loop does not block on `ended`.
+    """
+
+    __slots__ = ("_error", "_function", "_result", "done", "ended", "is_detached", "watch")
 
     def __init__(
         self, function: Callable[[], T], done: Callable[[Job[T]], None], watch: Callable[[], None] | None
@@ -30,7 +35,7 @@ class Job(Generic[T]):
         self._function, self.done, self.watch = function, done, watch
         self._error: BaseException | None = None
         self.ended = machine.here.signal()
-        self.detached = False
+        self.is_detached = False
 
     def run(self) -> None:
         """Call the function and keep its result or exception."""
@@ -44,20 +49,6 @@ class Job(Generic[T]):
         if self._error is not None:
             raise self._error
         return self._result
-
-
-Inbox = queue.SimpleQueue[Job[Any] | None]
-
-
-def work(inbox: Inbox, loop: asyncio.AbstractEventLoop, finish: Callable[[Job[Any]], None]) -> None:
-    """Run a worker thread until it receives None. `finish` is called on the loop for each detached job."""
-    while (job := inbox.get()) is not None:
-        job.run()
-        job.ended.release()
-        if job.detached:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(finish, job)
-        del job  # its result may be large, and the next job far off
 
 
 async def wait_until(condition: Callable[[], object]) -> None:

@@ -14,6 +14,7 @@ then nearly always its own, because that one is large. A neighbour's query that 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Generator
 from typing import Final, TypeVar
 
@@ -21,12 +22,16 @@ import apsw
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
+from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory
+from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.policies import limits
 from raylite.policies.config import Config
-from raylite.policies.errors import LimitExceeded, Overloaded
+from raylite.policies.errors import Error, LimitExceeded, Overloaded, TransactionLost
+from raylite.policies.query import Query
 
 T = TypeVar("T")
 
@@ -43,6 +48,7 @@ _ATTRIBUTION_CHECKS: Final = 3
 _RELIEF_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
 _PAUSE_SECONDS: Final = 0.002
+_NEIGHBOUR_TOOK_MEMORY: Final = "other queries in the database's host had used up SQLite's memory"
 
 
 class Meter:
@@ -69,7 +75,37 @@ class Meter:
         return self.results.bytes + _ROW_OVERHEAD_BYTES * self.results.rows
 
 
-class HostMemory:
+class MemoryBudget:
+    """The memory budget of a process with one database. It meters nothing, so only SQLite's heap limit applies."""
+
+    def execute(
+        self,
+        engine: Engine,
+        query: Query,
+        seconds: float,
+        refusal: Error | None = None,
+        patience: float = math.inf,
+        sink: BatchSink | None = None,
+    ) -> Execution:
+        """Run a query within the budget. See `Engine.execute` for the arguments."""
+        return engine.execute(query, seconds, refusal, patience, sink)
+
+    def metered(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
+        """Return a context in which the engine's work counts toward the budget."""
+        return contextlib.nullcontext()
+
+    def open(self, connect: Callable[[], T]) -> T:
+        """Open a connection within the budget."""
+        return connect()
+
+    def check(self) -> None:
+        """Stop a running query if the budget is exhausted. Call this every few milliseconds."""
+
+    def close(self) -> None:
+        """Remove the limits that the budget has set for the process."""
+
+
+class SharedMemoryBudget(MemoryBudget):
     """The memory budgets of one host. `check` and `close` belong to the event loop, the rest to worker threads."""
 
     def __init__(self, config: Config) -> None:
@@ -94,12 +130,41 @@ class HostMemory:
         """Let page caches grow again."""
         apsw.soft_heap_limit(0)
 
+    def execute(
+        self,
+        engine: Engine,
+        query: Query,
+        seconds: float,
+        refusal: Error | None = None,
+        patience: float = math.inf,
+        sink: BatchSink | None = None,
+    ) -> Execution:
+        """Run a query, and run it again if a neighbour took its memory, unless it began a commit or opened a cursor."""
+        ends_at, attempts = boottime() + seconds, 0
+        while True:
+            commits, attempts = engine.commits.begun, attempts + 1
+            with self.metered(engine) as meter:
+                execution = engine.execute(query, ends_at - boottime(), refusal, patience, sink)
+            if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
+                return execution
+            if query.step > 0 and not engine.is_open:  # SQLite has rolled back the transaction
+                if self._is_held_by_others(meter):
+                    return Execution([], False, TransactionLost(query.database, _NEIGHBOUR_TOOK_MEMORY))
+                return execution
+            if sink is not None and sink.has_started:
+                return execution
+            if attempts == ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
+                return execution
+            if query.transaction and not query.step:
+                engine.roll_back()  # the first query begins the transaction again
+
     @contextlib.contextmanager
-    def metered(self, deadline: Deadline, results: ResultLimits) -> Generator[Meter]:
+    def metered(self, engine: Engine) -> Generator[Meter]:
         """Account for the work on one connection until the block exits."""
+        deadline = engine.deadline
         while self._victim is not None and boottime() < self._relief_by:
             machine.here.sleep(_PAUSE_SECONDS)
-        meter = Meter(deadline, results)
+        meter = Meter(deadline, engine.result_limits)
         meter.has_company = bool(self._meters)
         self._started += 1
         started, self._meters[meter] = self._started, None
@@ -113,7 +178,7 @@ class HostMemory:
             if self._victim is meter:
                 self._victim = None
 
-    def should_retry(self, meter: Meter, seconds: float) -> bool:
+    def _should_retry(self, meter: Meter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
         if not meter.has_company:
             return False
@@ -122,7 +187,7 @@ class HostMemory:
         self._wait_for_relief(seconds)
         return True
 
-    def is_held_by_others(self, meter: Meter) -> bool:
+    def _is_held_by_others(self, meter: Meter) -> bool:
         """Return whether the heap is still under pressure after a failed query has freed its own memory."""
         return meter.has_company and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
 

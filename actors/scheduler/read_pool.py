@@ -15,8 +15,7 @@ from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.isolated_protocol import File
 from raylite.actors.scheduler.job import Job, wait_until
-from raylite.actors.scheduler.memory import HostMemory
-from raylite.actors.scheduler.metered import execute_metered
+from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, Transition
 from raylite.actors.scheduler.watchdog import check_overrun
 from raylite.actors.scheduler.workers import Workers
@@ -71,7 +70,7 @@ class Sink(Protocol):
 class _Connection:
     """A read-only connection in this process. A worker thread opens it for its first read."""
 
-    def __init__(self, open_engine: Callable[[], Engine], memory: HostMemory | None) -> None:
+    def __init__(self, open_engine: Callable[[], Engine], memory: MemoryBudget) -> None:
         self._open_engine, self._memory = open_engine, memory
         self.engine: Engine | None = None
 
@@ -85,13 +84,11 @@ class _Connection:
     ) -> Execution:
         if self.engine is None:
             try:
-                self.engine = self._memory.open(self._open_engine) if self._memory else self._open_engine()
+                self.engine = self._memory.open(self._open_engine)
             except Corrupt as error:
                 return Execution([], False, error)
         self.engine.set_counters(counters)
-        if self._memory is None:
-            return self.engine.execute(query, seconds, None, budget, sink)
-        return execute_metered(self.engine, self._memory, query, seconds, None, budget, sink)
+        return self._memory.execute(self.engine, query, seconds, None, budget, sink)
 
     def interrupt(self) -> None:
         if self.engine is not None:
@@ -115,10 +112,10 @@ class ReadPool:
       read that needs a cursor.
     - The isolated lane runs the queries of read-only tokens in child processes, which can be killed.
 
-    In a host, the general and isolated lanes also need one of the host's slots, and no read runs on the event loop.
+    A read in the general or isolated lane also needs a slot of the process's `Resources`.
 
     Attributes:
-        shared: The host's resources, or None in a dedicated actor.
+        admission: The process's limit on queries in flight, which the caller applies.
     """
 
     def __init__(
@@ -134,13 +131,11 @@ class ReadPool:
     ) -> None:
         self._name, self._workers, self._source, self._sink = name, workers, source, sink
         open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config)
-        self.shared = workers.shared
-        memory = self.shared.memory if self.shared else None
-        self._general = [_Connection(open_engine, memory) for _ in range(limits.READ_CONNECTIONS)]
-        self._express = [_Connection(open_engine, memory)]
+        resources = self._resources = workers.resources
+        self.admission, self._allows_inline = resources.admission, resources.allows_inline
+        self._general = [_Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)]
+        self._express = [_Connection(open_engine, resources.memory)]
         self._file, self._running_isolated = File(os.fsencode(path), on_primary), 0
-        children = 0 if self.shared else limits.ISOLATED_READERS
-        self._isolated = [IsolatedReader(path, config, on_primary=on_primary) for _ in range(children)]
         self._new = RequestQueue[Request](self._expired)
         self._slow = RequestQueue[Request](self._expired)
         self._untrusted = RequestQueue[Request](self._expired)
@@ -162,17 +157,17 @@ class ReadPool:
 
     def read_inline(self, query: Query, seconds: float) -> Found | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
-        if self.shared is not None:  # other parameters can make the same SQL slow, and neighbours would wait
+        if not self._allows_inline:
             return None
         if query.only_reads or not self._general or not self._hints.is_fast(query.statements):
             return None
-        connection, source = self._general[-1], self._source
-        engine = connection.engine
+        engine, source = self._general[-1].engine, self._source
         if engine is None or self._is_closed or not self._workers.may_block_loop or source.is_committing():
             return None
         began, engine.on_loop = boottime(), True
         try:
-            execution = connection.execute(query, seconds, source.counters(), limits.SLOW_SECONDS)
+            engine.set_counters(source.counters())
+            execution = engine.execute(query, seconds, None, limits.SLOW_SECONDS)
         finally:
             engine.on_loop = False
         took = boottime() - began
@@ -201,9 +196,8 @@ class ReadPool:
         self._is_closed = True
         if self._pause is not None:
             self._pause.cancel()
-        if self.shared is not None:
-            self.shared.long_reads.withdraw(self._schedule)
-            self.shared.child_slots.withdraw(self._schedule)
+        self._resources.long_read_slots.withdraw(self._schedule)
+        self._resources.isolated_slots.withdraw(self._schedule)
         for request in (*self._new.drain(), *self._slow.drain(), *self._untrusted.drain()):
             self._sink.fail(request, self._closed())
 
@@ -214,9 +208,10 @@ class ReadPool:
         self._close_connections()
 
     def _close_connections(self) -> None:
-        readers: list[_Reader] = [*self._general, *self._express, *self._isolated]
-        for reader in readers:
-            reader.close()
+        for connection in (*self._general, *self._express):
+            connection.close()
+        for reader in self._resources.free_isolated_readers:
+            reader.close_file(self._file)
 
     def _schedule(self) -> None:
         if self._is_scheduling:
@@ -233,7 +228,7 @@ class ReadPool:
             (request := self._slow.first())
             and self._general
             and self._may_run_long(request)
-            and self._take_slot()
+            and self._resources.long_read_slots.take(self._schedule)
         ):
             self._slow.remove(request)
             self._start_general(request)
@@ -241,7 +236,7 @@ class ReadPool:
             (request := self._new.first())
             and self._general
             and not self._source.needs_wal_restart()
-            and self._take_slot()
+            and self._resources.long_read_slots.take(self._schedule)
         ):
             self._new.remove(request)
             self._start_general(request)
@@ -252,16 +247,13 @@ class ReadPool:
             (request := self._untrusted.first())
             and self._running_isolated < limits.ISOLATED_READERS
             and self._may_run_long(request)
-            and (self.shared is None or self.shared.child_slots.take(self._schedule))
+            and self._resources.isolated_slots.take(self._schedule)
         ):
             self._untrusted.remove(request)
             self._start_isolated(request)
         else:
             return False
         return True
-
-    def _take_slot(self) -> bool:
-        return self.shared is None or self.shared.long_reads.take(self._schedule)
 
     def _may_run_long(self, request: Request) -> bool:
         """A read gives the WAL at most half of its timeout to restart."""
@@ -312,8 +304,7 @@ class ReadPool:
 
     def _release_general(self, connection: _Connection) -> None:
         self._general.append(connection)
-        if self.shared is not None:
-            self.shared.long_reads.release(self._schedule)
+        self._resources.long_read_slots.release(self._schedule)
 
     def _start_express(self, request: Request) -> None:
         connection = self._express.pop()
@@ -321,18 +312,16 @@ class ReadPool:
         self._run(request, connection, execute, partial(self._express.append, connection))
 
     def _start_isolated(self, request: Request) -> None:
-        shared = self.shared
-        free = self._isolated if shared is None else shared.children
+        free = self._resources.free_isolated_readers
         reader = free.pop()
         self._running_isolated += 1
 
         def release() -> None:
             free.append(reader)
             self._running_isolated -= 1
-            if shared is not None:
-                shared.child_slots.release(self._schedule)
+            self._resources.isolated_slots.release(self._schedule)
 
-        self._run(request, reader, partial(reader.execute, file=self._file if shared else None), release)
+        self._run(request, reader, partial(reader.execute, file=self._file), release)
 
     def _run(
         self,
@@ -378,7 +367,11 @@ class ReadPool:
             request.apply(Transition.REQUEUE)
             self._slow.push(request)
         else:
-            if execution.error is None and not (execution.forward or request.query.only_reads or self.shared):
+            if (
+                self._allows_inline
+                and execution.error is None
+                and not (execution.forward or request.query.only_reads)
+            ):
                 self._hints.record(request.query.statements, execution.results)
             self._sink.read_finished(request, execution, position)
 

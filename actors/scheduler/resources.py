@@ -1,16 +1,18 @@
-"""The SQLite resources that the guests of one host share."""
+"""The threads, memory, admission and child processes with which a process runs SQL."""
 
 from __future__ import annotations
 
 import asyncio
+import math
+import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from raylite.actors.features.calls.pool import FunctionPool
-from raylite.actors.scheduler.fairness import Admission, FairSlots
+from raylite.actors.scheduler.fairness import HOST_QUERIES, Admission, FairSlots
 from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.memory import HostMemory
+from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.thread_pool import ThreadPool
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -18,72 +20,155 @@ from raylite.policies.config import Config
 LONG_READS: Final = 64
 """Reads that may run until their timeouts in one host. Further reads get `SLOW_SECONDS`, then wait for a slot."""
 FURTHER_LONG_READS: Final = 16
-"""A guest that is running such a read starts another only while the host runs fewer than this."""
-CHILDREN: Final = 4
-"""Child processes for read-only tokens. Each takes about 25 MB."""
+"""A guest that is running a long read starts another only while the host runs fewer than this."""
+HOST_ISOLATED_READERS: Final = 4
+"""A host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
+HOST_BLOCKED_SECONDS: Final = 0.01
+"""Time for which all guests together may block the host's event loop before it handles other events."""
 IDLE_SECONDS: Final = 2.0
 """A guest releases its caches and read connections after between one and two such periods without a job."""
-_RELEASES_AT_ONCE: Final = 32
+_CALLBACKS_AT_ONCE: Final = 32
 """Idle guests that one turn of the event loop handles. Each takes about 0.2 ms."""
 
 
-class SharedSqlite:
-    """One for each host. All methods belong to the host's event loop.
+class IdleDetector:
+    """Tells databases that they have been idle, with one timer for all of them.
 
     Args:
-        name: The host's name.
-        config: The system's settings.
-        crash: Ends the host's process after a fault that belongs to no guest.
-
-    Attributes:
-        children: The child processes that are free. Only the holder of one of `child_slots` may take one.
-        functions: The processes that run the functions of `Database.call`.
+        seconds: A database is idle after between one and two such periods without activity. With None, it never is.
     """
 
-    def __init__(self, name: str, config: Config, crash: Callable[[BaseException], None]) -> None:
-        self._loop = asyncio.get_running_loop()
-        self.memory = HostMemory(config)
-        self.threads = ThreadPool(name, config.host_capacity + LONG_READS, self.memory.check, crash)
-        self.admission = Admission()
-        self.long_reads = FairSlots(LONG_READS, FURTHER_LONG_READS)
-        self.child_slots = FairSlots(CHILDREN, limits.ISOLATED_READERS)
-        self._all_children = [IsolatedReader("", config, on_primary=False) for _ in range(CHILDREN)]
-        self.children = [*self._all_children]
-        self.functions = FunctionPool(config, limits.CALL_PROCESSES)
+    def __init__(self, seconds: float | None) -> None:
+        self._seconds, self._loop = seconds, asyncio.get_running_loop()
         self._active: dict[Callable[[], None], None] = {}
         self._cooling: dict[Callable[[], None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def note_activity(self, on_idle: Callable[[], None]) -> None:
-        """Call `on_idle` once this method has not been called with it for a while. It must not raise."""
+    def record_activity(self, on_idle: Callable[[], None]) -> None:
+        """Call `on_idle` once this method has not been called with it for a while. `on_idle` must not raise."""
+        if self._seconds is None:
+            return
         self._active[on_idle] = None
         self._cooling.pop(on_idle, None)
         if self._timer is None:
-            self._timer = self._loop.call_later(IDLE_SECONDS, self._release_idle)
+            self._timer = self._loop.call_later(self._seconds, self._notify_idle, self._seconds)
 
     def forget(self, on_idle: Callable[[], None]) -> None:
-        """Undo `note_activity`."""
+        """Undo `record_activity`."""
         self._active.pop(on_idle, None)
         self._cooling.pop(on_idle, None)
 
-    async def stop(self) -> None:
-        """Release everything. The guests have stopped, except for those that are stuck."""
+    def stop(self) -> None:
+        """Forget all databases and cancel the timer."""
         self._active.clear()
         self._cooling.clear()
         if self._timer is not None:
             self._timer.cancel()
-        for child in self._all_children:
-            child.close()
-        await self.functions.stop()
-        self.memory.close()
-        await self.threads.stop()
 
-    def _release_idle(self) -> None:
-        for on_idle in [*islice(self._cooling, _RELEASES_AT_ONCE)]:
+    def _notify_idle(self, seconds: float) -> None:
+        for on_idle in [*islice(self._cooling, _CALLBACKS_AT_ONCE)]:
             self._cooling.pop(on_idle, None)
             on_idle()
         if self._cooling:
-            self._timer = self._loop.call_later(0, self._release_idle)
+            self._timer = self._loop.call_later(0, self._notify_idle, seconds)
             return
         self._cooling, self._active = self._active, {}
-        self._timer = self._loop.call_later(IDLE_SECONDS, self._release_idle) if self._cooling else None
+        self._timer = self._loop.call_later(seconds, self._notify_idle, seconds) if self._cooling else None
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """What the databases of one process run their SQL with. A host shares one set, and a dedicated actor has its own.
+
+    `dedicated` and `shared` hold every difference between the two. Everything belongs to the process's event loop.
+
+    Attributes:
+        threads: The worker threads.
+        memory: The budgets for the SQLite heap and for results.
+        admission: The limit on queries in flight.
+        long_read_slots: One slot for each read that may run until its timeout.
+        isolated_slots: One slot for each isolated reader. Only the holder of a slot may take a free reader.
+        isolated_readers: All the child processes for the queries of read-only tokens.
+        free_isolated_readers: Those that are not running a query.
+        idle_detector: Makes idle databases release their caches and read connections.
+        allows_inline: Whether SQL may run on the event loop.
+        stop_seconds: How long a database that closes waits for its running jobs.
+    """
+
+    threads: ThreadPool
+    memory: MemoryBudget
+    admission: Admission
+    long_read_slots: FairSlots
+    isolated_slots: FairSlots
+    isolated_readers: tuple[IsolatedReader, ...]
+    free_isolated_readers: list[IsolatedReader]
+    idle_detector: IdleDetector
+    allows_inline: bool
+    stop_seconds: float
+
+    @classmethod
+    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
+        """Return the resources of one database. Only the database's own limits restrict it.
+
+        Args:
+            name: The name of the threads.
+            config: The system's settings.
+            crash: Ends the process after a fault that belongs to no database.
+        """
+        memory = MemoryBudget()
+        readers = tuple(IsolatedReader(config, keeps_file_open=True) for _ in range(limits.ISOLATED_READERS))
+        return cls(
+            threads=ThreadPool(
+                name,
+                memory.check,
+                crash,
+                slow_jobs=0,  # one database has fewer connections than `NEW_JOBS`
+                blocked_seconds=limits.SLOW_SECONDS,
+                skip_wait_after_seconds=math.inf,
+            ),
+            memory=memory,
+            admission=Admission(sys.maxsize),
+            long_read_slots=FairSlots(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
+            isolated_slots=FairSlots(len(readers), len(readers)),
+            isolated_readers=readers,
+            free_isolated_readers=[*readers],
+            idle_detector=IdleDetector(None),
+            allows_inline=True,
+            stop_seconds=limits.CLOSE_DATABASE_SECONDS,
+        )
+
+    @classmethod
+    def shared(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
+        """Return the resources of a host, which no single guest can use up. See `dedicated` for the arguments."""
+        memory = SharedMemoryBudget(config)
+        # The next query may be another tenant's, so a child closes the file after each query.
+        readers = tuple(IsolatedReader(config, keeps_file_open=False) for _ in range(HOST_ISOLATED_READERS))
+        return cls(
+            threads=ThreadPool(
+                name,
+                memory.check,
+                crash,
+                slow_jobs=config.host_capacity + LONG_READS,
+                blocked_seconds=HOST_BLOCKED_SECONDS,
+                skip_wait_after_seconds=limits.HANDOFF_SECONDS,
+            ),
+            memory=memory,
+            admission=Admission(HOST_QUERIES),
+            long_read_slots=FairSlots(LONG_READS, FURTHER_LONG_READS),
+            isolated_slots=FairSlots(len(readers), limits.ISOLATED_READERS),
+            isolated_readers=readers,
+            free_isolated_readers=[*readers],
+            idle_detector=IdleDetector(IDLE_SECONDS),
+            # Other parameters can make fast SQL slow, and even a short write can wait for the disk. The other guests
+            # would wait with it.
+            allows_inline=False,
+            stop_seconds=math.inf,  # the host reports a guest that does not stop
+        )
+
+    async def stop(self) -> None:
+        """Release everything, once the databases have stopped or are stuck. Safe to repeat."""
+        self.idle_detector.stop()
+        for reader in self.isolated_readers:
+            reader.close()
+        self.memory.close()
+        await self.threads.stop()

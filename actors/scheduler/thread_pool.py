@@ -1,190 +1,207 @@
-"""The SQLite threads of a host, and the one timer that watches the jobs of all its guests."""
+"""The worker threads of a process, and the one timer that watches their jobs."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.job import STUCK_WATCH_SECONDS, WATCH_SECONDS, Inbox, Job, wait_until, work
+from raylite.actors.scheduler.job import STUCK_WATCH_SECONDS, WATCH_SECONDS, Job, wait_until
 from raylite.policies import limits
 
 NEW_JOBS: Final = 16
 """Jobs that run at a time, apart from those that have already run for `SLOW_SECONDS`."""
 THREAD_IDLE_SECONDS: Final = 5.0
 """A thread exits after between one and two such periods without a job."""
-BLOCKED_SECONDS: Final = 0.01
-"""Time for which all guests together may block the event loop before it handles other events."""
+
+_Inbox = queue.SimpleQueue[Job[Any] | None]
+"""The queue on which one thread waits for its next job. None ends the thread."""
 
 
-class Client:
-    """One guest's use of the pool.
+class Tenant:
+    """One database's use of a `ThreadPool`.
 
     Attributes:
-        crash: Called with an exception that a callback of this guest raised.
+        crash: Called with an exception that one of the database's callbacks raised.
         jobs: The number of its jobs that are queued or running.
         is_stuck: Whether one of its jobs cannot be stopped.
-        was_slow: Whether its last job outlasted a handoff, so that blocking for the next is probably in vain.
+        was_slow: Whether its last job was so slow that blocking the loop for the next is probably in vain.
     """
 
-    def __init__(self, pool: ThreadPool, crash: Callable[[BaseException], None]) -> None:
-        self._pool, self.crash = pool, crash
-        self.jobs = 0
+    __slots__ = ("crash", "is_stuck", "jobs", "was_slow")
+
+    def __init__(self, crash: Callable[[BaseException], None]) -> None:
+        self.crash, self.jobs = crash, 0
         self.is_stuck = self.was_slow = False
-
-    def start(self, job: Job[Any], *, wait: bool) -> None:
-        """See `Workers.start`."""
-        self._pool.start(self, job, wait=wait)
-
-
-class _Running(NamedTuple):
-    client: Client
-    inbox: Inbox
-    started_at: float
 
 
 class ThreadPool:
-    """Runs the jobs of many guests. All methods belong to the event loop.
+    """Runs the jobs of one or many databases on threads that start on demand. All methods belong to the event loop.
 
-    A slow job stops counting toward `NEW_JOBS`, so slow jobs cannot keep fast ones from starting. Guests whose jobs
-    must wait take turns. Each guest queues at most one job for each of its connections.
+    A slow job stops counting toward `NEW_JOBS`, so slow jobs cannot keep fast ones from starting. Databases whose jobs
+    must wait take turns. Each database queues at most one job for each of its connections.
 
     Args:
         name: The name of the threads.
-        slow_jobs: The number of threads for slow jobs.
-        check: Called with every look at the running jobs.
+        check: Called whenever the timer watches the running jobs.
         crash: Called with an exception that `check` raised.
+        slow_jobs: The number of threads beyond `NEW_JOBS`.
+        blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
+        skip_wait_after_seconds: After a job that took longer, the loop does not block for the tenant's next job.
+
+    Attributes:
+        may_block_loop: Whether the loop may spend more time on SQL before it handles other events, such as heartbeats.
     """
 
     def __init__(
-        self, name: str, slow_jobs: int, check: Callable[[], None], crash: Callable[[BaseException], None]
+        self,
+        name: str,
+        check: Callable[[], None],
+        crash: Callable[[BaseException], None],
+        *,
+        slow_jobs: int,
+        blocked_seconds: float,
+        skip_wait_after_seconds: float,
     ) -> None:
         self._name, self._max_threads, self._check, self._crash = name, slow_jobs + NEW_JOBS, check, crash
+        self._max_blocked_seconds, self._skip_wait_after_seconds = blocked_seconds, skip_wait_after_seconds
         self._loop = asyncio.get_running_loop()
-        self._threads: dict[Inbox, threading.Thread] = {}
-        self._idle: list[tuple[Inbox, float]] = []
-        self._running: dict[Job[Any], _Running] = {}
+        self._threads: dict[_Inbox, threading.Thread] = {}
+        self._stopping_threads: list[threading.Thread] = []
+        self._idle: list[tuple[_Inbox, float]] = []
+        self._running: dict[Job[Any], tuple[Tenant, _Inbox, float]] = {}
         self._new: set[Job[Any]] = set()
-        self._queued: dict[Client, deque[Job[Any]]] = {}
+        self._queued: dict[Tenant, deque[Job[Any]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._blocked_seconds = 0.0
         self._is_stopped = self._watches_rarely = False
+        self.may_block_loop = True
 
-    @property
-    def may_block_loop(self) -> bool:
-        """See `Workers.may_block_loop`."""
-        return self._blocked_seconds < BLOCKED_SECONDS
-
-    def blocked_loop(self, seconds: float) -> None:
-        """See `Workers.blocked_loop`."""
-        could_block = self.may_block_loop
+    def add_blocked_time(self, seconds: float) -> None:
+        """Count time for which SQL blocked the loop."""
         self._blocked_seconds += seconds
-        if could_block and not self.may_block_loop:
-            self._loop.call_soon(self._reset_blocked)
+        if self.may_block_loop and self._blocked_seconds >= self._max_blocked_seconds:
+            self.may_block_loop = False
+            self._loop.call_soon(self._reset_blocked_time)
 
-    def start(self, client: Client, job: Job[Any], *, wait: bool) -> None:
-        """Run a job now or queue it. See `Workers.start`."""
-        client.jobs += 1
+    def start(self, tenant: Tenant, job: Job[Any], wait: bool) -> None:
+        """Run a job now, or queue it if no thread is free. See `Workers.start` for `wait`."""
+        tenant.jobs += 1
         inbox = None if self._queued else self._free_thread()
+        job.is_detached = inbox is None or not (wait and self.may_block_loop) or tenant.was_slow
         if inbox is None:
-            job.detached = True
-            self._queued.setdefault(client, deque()).append(job)
+            self._queued.setdefault(tenant, deque()).append(job)
         else:
-            job.detached = not (wait and self.may_block_loop) or client.was_slow
-            self._run(client, job, inbox)
-        if not job.detached:
-            began = boottime()
-            has_ended = job.ended.acquire(timeout=limits.HANDOFF_SECONDS)
-            self.blocked_loop(boottime() - began)
-            if has_ended:
-                self._finish(job)
-                return
-            job.detached = True
-            if job.ended.acquire(blocking=False):  # the thread may have looked at `detached` too early
-                self._loop.call_soon(self._finish, job)
+            started_at = self._run(tenant, job, inbox)
+            if not job.is_detached:
+                has_ended = job.ended.acquire(timeout=limits.HANDOFF_SECONDS)
+                self.add_blocked_time(boottime() - started_at)
+                if has_ended:
+                    self._finish(job)
+                    return
+                job.is_detached = True
+                if job.ended.acquire(blocking=False):  # the thread may have read `is_detached` too early
+                    self._loop.call_soon(self._finish, job)
         if self._timer is None or self._watches_rarely:
             self._set_timer(rarely=False)
 
     async def stop(self) -> None:
-        """End the idle threads. A thread that is stuck ends with its job."""
+        """End the idle threads. A thread that is stuck ends with its job. Safe to repeat."""
         self._is_stopped = True
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        ending = [self._end_thread(inbox) for inbox, _ in self._idle]
+        self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle]
         self._idle.clear()
-        deadline = boottime() + limits.STUCK_SECONDS
-        await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in ending))
+        threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
+        await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in threads))
 
-    def _free_thread(self) -> Inbox | None:
+    def _work(self, inbox: _Inbox) -> None:
+        """Run the jobs that arrive in the inbox. This is the body of a worker thread."""
+        while (job := inbox.get()) is not None:
+            job.run()
+            job.ended.release()
+            if job.is_detached:
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(self._finish, job)
+            del job  # its result may be large, and the next job far off
+
+    def _free_thread(self) -> _Inbox | None:
         if len(self._new) >= NEW_JOBS:
             return None
         if self._idle:
             return self._idle.pop()[0]
-        if len(self._threads) >= self._max_threads:
-            return None
-        inbox: Inbox = machine.here.queue()
+        return self._start_thread() if len(self._threads) < self._max_threads else None
+
+    def _start_thread(self) -> _Inbox | None:
+        inbox: _Inbox = machine.here.queue()
         try:
-            thread = machine.here.thread(lambda: work(inbox, self._loop, self._finish), self._name)
+            self._threads[inbox] = machine.here.thread(lambda: self._work(inbox), self._name)
         except RuntimeError:  # the system has no thread to spare; the timer tries again
             return None
-        self._threads[inbox] = thread
         return inbox
 
-    def _run(self, client: Client, job: Job[Any], inbox: Inbox) -> None:
-        self._running[job] = _Running(client, inbox, boottime())
+    def _run(self, tenant: Tenant, job: Job[Any], inbox: _Inbox) -> float:
+        """Hand a job to a thread, and return the time."""
+        now = boottime()
+        self._running[job] = tenant, inbox, now
         self._new.add(job)
         inbox.put(job)
+        return now
 
     def _start_queued(self) -> None:
         while self._queued and (inbox := self._free_thread()) is not None:
-            client = next(iter(self._queued))
-            jobs = self._queued.pop(client)
-            self._run(client, jobs.popleft(), inbox)
+            tenant = next(iter(self._queued))
+            jobs = self._queued.pop(tenant)
+            self._run(tenant, jobs.popleft(), inbox)
             if jobs:
-                self._queued[client] = jobs
+                self._queued[tenant] = jobs
 
     def _finish(self, job: Job[Any]) -> None:
+        """Free the job's thread and call `done`. A second call for the same job does nothing."""
         running = self._running.pop(job, None)
         if running is None:
             return
-        client, now = running.client, boottime()
+        (tenant, inbox, started_at), now = running, boottime()
         self._new.discard(job)
-        client.jobs -= 1
-        client.was_slow = job.detached and now - running.started_at > limits.HANDOFF_SECONDS
+        tenant.jobs -= 1
+        tenant.was_slow = job.is_detached and now - started_at > self._skip_wait_after_seconds
         if self._is_stopped:
-            self._end_thread(running.inbox)
+            self._stopping_threads.append(self._end_thread(inbox))
         else:
-            self._idle.append((running.inbox, now))
+            self._idle.append((inbox, now))
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
-        self._start_queued()
+        if self._queued:
+            self._start_queued()
         try:
             job.done(job)
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
-            client.crash(error)
+            tenant.crash(error)
 
     def _watch(self) -> None:
         self._timer, slow_since = None, boottime() - limits.SLOW_SECONDS
-        for job, running in [*self._running.items()]:
-            if running.started_at <= slow_since:
+        for job, (tenant, _, started_at) in [*self._running.items()]:
+            if started_at <= slow_since:
                 self._new.discard(job)
             if job.watch is not None and job in self._running:
                 try:
                     job.watch()
                 except Exception as error:  # noqa: BLE001 - as in `_finish`
-                    running.client.crash(error)
+                    tenant.crash(error)
         try:
             self._check()
         except Exception as error:  # noqa: BLE001 - as in `_finish`
             self._crash(error)
         self._start_queued()
         if self._running or self._queued:
-            are_stuck = all(one.client.is_stuck for one in self._running.values())
+            are_stuck = all(tenant.is_stuck for tenant, _, _ in self._running.values())
             self._set_timer(rarely=are_stuck and not self._queued)
 
     def _set_timer(self, *, rarely: bool) -> None:
@@ -201,9 +218,9 @@ class ThreadPool:
         if self._idle:
             self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
 
-    def _end_thread(self, inbox: Inbox) -> threading.Thread:
+    def _end_thread(self, inbox: _Inbox) -> threading.Thread:
         inbox.put(None)
         return self._threads.pop(inbox)
 
-    def _reset_blocked(self) -> None:
-        self._blocked_seconds = 0.0
+    def _reset_blocked_time(self) -> None:
+        self._blocked_seconds, self.may_block_loop = 0.0, True

@@ -1,67 +1,49 @@
-"""Threads that run SQLite calls for an event loop.
+"""One database's access to the worker threads of its process.
 
-No thread belongs to a connection. Threads start on demand, and the guests of a host share theirs.
-The caller keeps its own queue on the loop, and starts at most one job at a time for each connection.
+No thread belongs to a connection. The caller keeps its own queue on the event loop, and starts at most one job at a
+time for each connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.job import WATCH_SECONDS, Inbox, Job, wait_until, work
-from raylite.actors.scheduler.resources import SharedSqlite
-from raylite.actors.scheduler.thread_pool import Client
-from raylite.policies import limits
+from raylite.actors.scheduler.job import Job, wait_until
+from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.thread_pool import Tenant
 from raylite.policies.errors import Unreachable
 
 T = TypeVar("T")
 
 
 class Workers:
-    """A thread pool, with one timer that watches the running jobs. All methods belong to the loop that created it.
+    """Runs one database's jobs on the threads of its `Resources`. All methods belong to the event loop.
 
     Args:
-        name: The name of the threads.
+        name: The database's name.
         crash: Called with an exception that a job's callback raised.
-        shared: The host's resources, for a guest. Its jobs then run on the host's threads, under the host's timer.
+        resources: The resources of the process.
     """
 
-    def __init__(
-        self, name: str, crash: Callable[[BaseException], None], shared: SharedSqlite | None = None
-    ) -> None:
-        self._name, self._crash, self.shared = name, crash, shared
+    def __init__(self, name: str, crash: Callable[[BaseException], None], resources: Resources) -> None:
+        self._name, self.resources = name, resources
+        self._threads, self._tenant = resources.threads, Tenant(crash)
         self._loop = asyncio.get_running_loop()
-        self._threads: list[threading.Thread] = []
-        self._idle: list[Inbox] = []
-        self._running: dict[Job[Any], Inbox] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._blocked_seconds = 0.0
         self._is_stopped = False
-        self._client = None if shared is None else Client(shared.threads, crash)
         self._idle_callbacks: list[Callable[[], None]] = []
 
     @property
     def may_block_loop(self) -> bool:
         """Whether the loop may spend more time on SQL before it handles other events, such as heartbeats."""
-        if self.shared is not None:
-            return self.shared.threads.may_block_loop
-        return self._blocked_seconds < limits.SLOW_SECONDS
+        return self._threads.may_block_loop
 
     def blocked_loop(self, seconds: float) -> None:
         """Count time for which SQL blocked the loop."""
-        if self.shared is not None:
-            self.shared.threads.blocked_loop(seconds)
-            return
-        could_block = self.may_block_loop
-        self._blocked_seconds += seconds
-        if could_block and not self.may_block_loop:
-            self._loop.call_soon(self._reset_blocked)
+        self._threads.add_blocked_time(seconds)
 
     def start(
         self,
@@ -82,31 +64,14 @@ class Workers:
         """
         if self._is_stopped:
             raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
-        if self._client is not None:
-            self.note_activity()
-            self._client.start(Job(function, done, watch), wait=wait)
-            return
-        job, inbox = Job(function, done, watch), self._idle.pop() if self._idle else self._start_thread()
-        self._running[job] = inbox
-        inbox.put(job)
-        if wait and self.may_block_loop:
-            began = boottime()
-            has_ended = job.ended.acquire(timeout=limits.HANDOFF_SECONDS)
-            self.blocked_loop(boottime() - began)
-            if has_ended:
-                self._finish(job)
-                return
-        job.detached = True
-        if job.ended.acquire(blocking=False):  # the thread may have looked at `detached` too early
-            self._loop.call_soon(self._finish, job)
-        elif watch is not None and self._timer is None:
-            self._timer = self._loop.call_later(WATCH_SECONDS, self._watch)
+        self.resources.idle_detector.record_activity(self._became_idle)
+        self._threads.start(self._tenant, Job(function, done, watch), wait)
 
     def run_inline(self, function: Callable[[], T], done: Callable[[Job[T]], None]) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
         job, began = Job(function, done, None), boottime()
         job.run()
-        self.blocked_loop(boottime() - began)
+        self._threads.add_blocked_time(boottime() - began)
         done(job)
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
@@ -116,72 +81,41 @@ class Workers:
         return future
 
     def on_idle(self, callback: Callable[[], None]) -> None:
-        """In a guest, call `callback` on the loop whenever the guest has become idle. No job is running then."""
+        """Call `callback` on the loop whenever the database should release its caches. No job is running then."""
         self._idle_callbacks.append(callback)
 
     def note_activity(self) -> None:
         """Postpone the callbacks of `on_idle`, and make sure that they are called again."""
-        if self.shared is not None and not self._is_stopped:
-            self.shared.note_activity(self._became_idle)
+        if not self._is_stopped:
+            self.resources.idle_detector.record_activity(self._became_idle)
 
     def note_stuck(self) -> None:
         """Watch the running jobs less often, because one of them cannot be stopped."""
-        if self._client is not None:
-            self._client.is_stuck = True
+        self._tenant.is_stuck = True
 
-    async def stop(self, seconds: float) -> None:
-        """Wait for the running jobs, then end the threads. Raises `Unreachable` after `seconds`. Safe to repeat.
+    async def stop(self) -> None:
+        """Reject new jobs and wait for the others. Safe to repeat.
 
-        A guest waits for its own jobs for as long as they run. Its host reports a guest that does not stop.
+        Raises:
+            Unreachable: A job is still running after `Resources.stop_seconds`.
         """
+        seconds = self.resources.stop_seconds
         self._is_stopped, deadline = True, boottime() + seconds
-        if self.shared is not None and (client := self._client) is not None:
-            self.shared.forget(self._became_idle)
-            await wait_until(lambda: not client.jobs)
-        while self._running or any(thread.is_alive() for thread in self._threads):
-            while self._idle:
-                self._idle.pop().put(None)
-            if boottime() > deadline:
-                reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
-                raise Unreachable("cannot close the database", reason)
-            await asyncio.sleep(WATCH_SECONDS / 10)
+        self.resources.idle_detector.forget(self._became_idle)
+        await wait_until(lambda: not self._tenant.jobs or boottime() > deadline)
+        if self._tenant.jobs:
+            reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
+            raise Unreachable("cannot close the database", reason)
 
     def _became_idle(self) -> None:
-        if self._client is not None and self._client.jobs:
+        if self._tenant.jobs:
             self.note_activity()
             return
         try:
             for callback in self._idle_callbacks:
                 callback()
-        except Exception as error:  # noqa: BLE001 - as in `_finish`
-            self._crash(error)
-
-    def _start_thread(self) -> Inbox:
-        inbox: Inbox = machine.here.queue()
-        self._threads.append(machine.here.thread(lambda: work(inbox, self._loop, self._finish), self._name))
-        return inbox
-
-    def _finish(self, job: Job[Any]) -> None:
-        inbox = self._running.pop(job, None)
-        if inbox is None:
-            return
-        self._idle.append(inbox)
-        try:
-            job.done(job)
-        except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
-            self._crash(error)
-
-    def _watch(self) -> None:
-        watches = [job.watch for job in self._running if job.watch is not None]
-        self._timer = self._loop.call_later(WATCH_SECONDS, self._watch) if watches else None
-        try:
-            for watch in watches:
-                watch()
-        except Exception as error:  # noqa: BLE001 - as in `_finish`
-            self._crash(error)
-
-    def _reset_blocked(self) -> None:
-        self._blocked_seconds = 0.0
+        except Exception as error:  # noqa: BLE001 - the loop would only log it
+            self._tenant.crash(error)
 
 
 def resolve(future: asyncio.Future[T], job: Job[T]) -> None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from raylite.actors.features.live.budget import WatchBudget
 from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.resources import SharedSqlite
 from raylite.actors.service.metrics import Metric, measured
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.responses import Responder
@@ -116,14 +114,6 @@ class Surroundings(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class Hosting:
-    """What a guest shares with the other guests of its host."""
-
-    host: Service
-    sqlite: SharedSqlite
-
-
 class Service:
     """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
 
@@ -131,9 +121,8 @@ class Service:
 
     Attributes:
         served: Builds query responses and keeps their statistics.
-        hosting: The host's resources if this service is a guest, otherwise None.
+        is_guest: Whether the service runs in a host.
         is_fenced: Whether `fence` was called.
-        watch_budget: The load of the live queries in this actor's process.
     """
 
     def __init__(
@@ -144,19 +133,18 @@ class Service:
         around: Surroundings,
         *,
         primary: bool = False,
-        hosting: Hosting | None = None,
+        host: Service | None = None,
     ) -> None:
         self.name, self.region, self.settings, self.around = name, region, settings, around
-        self.hosting, self.is_fenced = hosting, False
+        self.is_guest, self.is_fenced = host is not None, False
         self.served = Responder(name, region, primary=primary)
-        self.watch_budget: WatchBudget = hosting.host.watch_budget if hosting else WatchBudget()
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
         around.keep_log(self.path("logs"), name)
         self._party = Party(self.identity, self.handle, around.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_failed_dial = False
-        if hosting is None:
+        if host is None:
             loop = asyncio.get_running_loop()
             self.tls: Tls | None = tls_from_environment(os.environ)
             self.cork: Cork = Cork(loop)
@@ -171,7 +159,6 @@ class Service:
             self._server.add_done_callback(self._finished)
             self.hold(self._report_periodically())
         else:
-            host = hosting.host
             self.tls, self.cork, self._trunks, self._server = host.tls, host.cork, host._trunks, host._server
 
     def __repr__(self) -> str:
@@ -183,14 +170,14 @@ class Service:
     async def endpoint(self) -> Endpoint:
         """Return the endpoint at which the actor listens. A guest has its host's address."""
         own = (await asyncio.shield(self._server)).endpoint
-        if self.hosting is None:
+        if not self.is_guest:
             return own
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def port_problems(self) -> tuple[str, ...]:
         """Return why the actor does not listen, if it waits for a free port. A host reports for its guests."""
         server = self._server
-        if self.hosting is not None or not server.done() or server.cancelled() or server.exception():
+        if self.is_guest or not server.done() or server.cancelled() or server.exception():
             return ()
         return server.result().problems
 
@@ -232,7 +219,7 @@ class Service:
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
         """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
         if not self.is_fenced:
-            shares = self.hosting is not None or self.name.startswith(HOST_PREFIX)
+            shares = self.is_guest or self.name.startswith(HOST_PREFIX)
             connection = await (self._open_channel if shares else self._connect)(actor, handler)
             if not self.is_fenced:
                 return connection
@@ -342,7 +329,7 @@ class Service:
         await asyncio.gather(*tasks, return_exceptions=True)
         for _ in range(_RESPONSE_TURNS):
             await asyncio.sleep(0)
-        if self.hosting is None:
+        if not self.is_guest:
             await asyncio.wait([self._server])
             if not self._server.cancelled() and self._server.exception() is None:
                 await self._server.result().stop()
@@ -353,7 +340,7 @@ class Service:
             log.note(self._stop_event())
 
     def _stop_event(self) -> log.Event:
-        if self.hosting is None:
+        if not self.is_guest:
             return log.Event("state", "stopped")
         # The log labels each line with the process's actor, which is the host.
         return log.Event("state", "stopped", self.name.partition(":")[0], self.region, database_of(self.name))

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import math
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final, Self
 
 import apsw
 
 from raylite.actors.features.vectors.functions import VectorFunctions
-from raylite.actors.scheduler.memory import HostMemory, Meter
 from raylite.actors.sqlite.apsw_types import Cursor
 from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.batching import Batcher
@@ -24,11 +22,13 @@ from raylite.actors.sqlite.connection import (
 )
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
+from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.digest import digest
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.actors.sqlite.point_statements import PointStatements
+from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits
@@ -200,9 +200,15 @@ class EngineBase:
             self._internal.number("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self._path, "SQLite cannot find the database's WAL file")
 
-    def metered(self, memory: HostMemory) -> AbstractContextManager[Meter]:
-        """Return a context in which the connection's work counts toward a host's budgets."""
-        return memory.metered(self._trace.deadline, self._trace.result_limits)
+    @property
+    def deadline(self) -> Deadline:
+        """The deadline of the running query, through which any thread can pause or interrupt the query."""
+        return self._trace.deadline
+
+    @property
+    def result_limits(self) -> ResultLimits:
+        """The size of the running query's result so far, and its limits. Any thread may read this."""
+        return self._trace.result_limits
 
     @property
     def commits(self) -> Commits:

@@ -6,6 +6,7 @@ One thread at a time may use the file, except where a method says otherwise.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,9 +23,7 @@ from raylite.actors.features.files.load_state import Load
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.scheduler.memory import HostMemory
-from raylite.actors.scheduler.metered import execute_metered
-from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
@@ -70,7 +69,7 @@ class PrimaryFile:
     waits for its quorum.
 
     Attributes:
-        memory: The budgets of the host, if the database runs in one.
+        memory: The memory budget of the process.
     """
 
     def __init__(
@@ -89,7 +88,7 @@ class PrimaryFile:
         self._asked: Sequence[Query] = ()
         self._call_outcomes: Sequence[Execution] = ()
         self._snapshots = Snapshots()
-        self.memory: HostMemory | None = None
+        self.memory = MemoryBudget()
         path = generation.database
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
@@ -114,9 +113,11 @@ class PrimaryFile:
             return known
         self._asked = (query,)
         if cursor is None:
-            execution = self._execute(query, seconds, refusal, None)
+            execution = self.memory.execute(self.engine, query, seconds, refusal)
         else:
-            execution = cursor.fill(partial(self._execute, query, seconds, refusal))
+            execution = cursor.fill(
+                partial(self.memory.execute, self.engine, query, seconds, refusal, math.inf)
+            )
         if query.repeated and is_settled(execution) and self._writer.tail == before:
             # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
             self._hand_on([self._writer.empty(self._notes([execution]))])
@@ -146,7 +147,7 @@ class PrimaryFile:
         before, known = self._writer.tail, list(map(self.known, queries))
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
         try:
-            with self._metered():
+            with self.memory.metered(self.engine):
                 executions = self.engine.execute_group(self._asked, seconds) if self._asked else []
         finally:
             self._asked = ()
@@ -156,7 +157,7 @@ class PrimaryFile:
 
     def step(self, query: Query, refusal: Error | None = None) -> Execution:
         """Run a query of a group of calls, other than its COMMIT."""
-        return self._execute(query, query.seconds, refusal, None)
+        return self.memory.execute(self.engine, query, query.seconds, refusal)
 
     def commit_calls(
         self, commit: Query | None, calls: Sequence[Query], outcomes: Sequence[Execution]
@@ -181,13 +182,13 @@ class PrimaryFile:
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
         """Applies a whole file in one transaction, as `run`."""
         before = self._writer.tail
-        with self._metered():
+        with self.memory.metered(self.engine):
             return self._ran(self.engine.load(load, seconds, refusal), before)
 
     def index_vectors(self, seconds: float, refusal: Error | None) -> Ran:
         """Run one step of the vector indexer."""
         before = self._writer.tail
-        with self._metered():
+        with self.memory.metered(self.engine):
             return self._ran(self.engine.index_vectors(seconds, refusal), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
@@ -268,16 +269,6 @@ class PrimaryFile:
         pages, self._pages = self._pages, -1
         if pages >= 0:
             os.close(pages)
-
-    def _execute(
-        self, query: Query, seconds: float, refusal: Error | None, sink: BatchSink | None
-    ) -> Execution:
-        if self.memory is None:
-            return self.engine.execute(query, seconds, refusal, sink=sink)
-        return execute_metered(self.engine, self.memory, query, seconds, refusal, sink=sink)
-
-    def _metered(self) -> contextlib.AbstractContextManager[object]:
-        return contextlib.nullcontext() if self.memory is None else self.engine.metered(self.memory)
 
     def known(self, query: Query) -> Ran | None:
         """What this query came to if it was run before, `KeyForgotten` where nobody can tell; None if it is to run."""

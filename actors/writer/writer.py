@@ -124,11 +124,9 @@ class Writer:
         self._running: Sequence[WriteJob] | None = None
         self._gathering: asyncio.TimerHandle | None = None
         self._is_scheduling = False
-        self._is_hosted = workers.shared is not None
-        if workers.shared is not None:
-            file.memory = workers.shared.memory
-            workers.on_idle(self._release_memory)
-            workers.note_activity()
+        file.memory, self._allows_inline = workers.resources.memory, workers.resources.allows_inline
+        workers.on_idle(self._release_memory)
+        workers.note_activity()
 
     @property
     def is_executing(self) -> bool:
@@ -307,8 +305,7 @@ class Writer:
                 return file.skip(TransactionLost(self._name, transaction.reason))
             return job.run(file, deadline - boottime(), refusal)
 
-        # In a host, even a short job can wait for the disk, and the other guests would wait with it.
-        is_short = not self._is_hosted and job.may_run_inline(file)
+        is_short = self._allows_inline and job.may_run_inline(file)
         inline = is_short and self._workers.may_block_loop and not self._hand_over.would_block
         self._start((job,), run, partial(self._job_ended, job, wal_refusal), inline=inline)
 

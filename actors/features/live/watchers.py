@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raylite.actors.core.history import History
+from raylite.actors.features.live.budget import WatchBudget
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
@@ -115,9 +116,11 @@ class Watchers:
     Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
     """
 
-    def __init__(self, service: Service, progress: Progress, idleness: IdleTimer, *, primary: bool) -> None:
+    def __init__(
+        self, service: Service, budget: WatchBudget, progress: Progress, idleness: IdleTimer, *, primary: bool
+    ) -> None:
         self._service, self._progress, self._is_primary = service, progress, primary
-        self._budget, self._idleness, self._loop = service.watch_budget, idleness, asyncio.get_running_loop()
+        self._budget, self._idleness, self._loop = budget, idleness, asyncio.get_running_loop()
         self._groups: dict[bytes, _Group] = {}
         self._sleeping: dict[_Group, None] = {}
         self._count = 0

@@ -13,7 +13,7 @@ from tests.services.local_cli import cli
 from tests.vector_data import vectors
 
 import raylite
-from raylite.actors.scheduler.memory import HostMemory
+from raylite.actors.scheduler.memory import SharedMemoryBudget
 from raylite.policies import limits
 from raylite.policies.config import RANGES
 from raylite.router.cli.shell.completion import ShellCompleter
@@ -121,7 +121,10 @@ def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     stopped = []
     deadline = SimpleNamespace(error=None, is_running=True, interrupt=stopped.append)
     results = SimpleNamespace(rows=2, bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
-    with closing(HostMemory(raylite.Config(**LOWEST))) as memory, memory.metered(deadline, results):
+    with (
+        closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,
+        memory.metered(SimpleNamespace(deadline=deadline, result_limits=results)),
+    ):
         memory.check()
         assert not stopped
         results.bytes *= 2

@@ -16,13 +16,13 @@ import pytest
 from msgspec.structs import replace
 from tests.services.local_system import LocalSystem
 
-from raylite.actors.primary import primary as primary_module
+from raylite.actors.features.calls.pool import FunctionPool
+from raylite.actors.hosting import Hosting
 from raylite.actors.primary.primary import Primary
-from raylite.actors.replica import replica as replica_module
 from raylite.actors.replica.copy import Applier
-from raylite.actors.scheduler import fairness, memory
+from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
-from raylite.actors.scheduler.resources import SharedSqlite
+from raylite.actors.scheduler.resources import Resources
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -35,10 +35,10 @@ HEAP_BYTES = 128 << 20
 
 
 class Tenants:
-    """Two primaries that share one `SharedSqlite`."""
+    """Two primaries that share one `Resources`."""
 
-    def __init__(self, system: LocalSystem, sqlite: SharedSqlite, shop: Primary, blog: Primary) -> None:
-        self.system, self.sqlite, self.shop, self.blog = system, sqlite, shop, blog
+    def __init__(self, system: LocalSystem, resources: Resources, shop: Primary, blog: Primary) -> None:
+        self.system, self.resources, self.shop, self.blog = system, resources, shop, blog
 
     def start(self, primary: Primary, sql: str, mode: Mode = Mode.RUN, **fields: Any) -> asyncio.Task[Answer]:
         return asyncio.create_task(self.run(primary, sql, mode, **fields))
@@ -62,15 +62,15 @@ async def tenants(
 ) -> AsyncIterator[Tenants]:
     system = LocalSystem(path)
     system.settings = replace(system.settings, config=config)
-    sqlite = SharedSqlite("host", config, system.around.crash)
-    for module in (primary_module, replica_module):
-        patch.setattr(module, "Workers", lambda name, crash, _: Workers(name, crash, sqlite))
+    resources = Resources.shared("host", config, system.around.crash)
+    patch.setattr(Hosting, "dedicated", lambda *_: Hosting(None, resources, FunctionPool(config, 1)))
+    patch.setattr(Hosting, "release", lambda hosting: hosting.functions.stop())
     try:
         async with asyncio.timeout(120):
             await system.start()
             shop = system.start_primary()
             entry: Any = SimpleNamespace(database_id="fedcba9876543210", name="blog")
-            made = Tenants(system, sqlite, shop, await system.start_another(entry, lambda *_: None))
+            made = Tenants(system, resources, shop, await system.start_another(entry, lambda *_: None))
             for primary in (made.shop, made.blog):
                 await primary.up()
                 await made.run(primary, "CREATE TABLE t (a)")
@@ -78,7 +78,7 @@ async def tenants(
             yield made
     finally:
         await system.stop()
-        await sqlite.stop()
+        await resources.stop()
         apsw.hard_heap_limit(DEFAULT_CONFIG.sqlite_heap_bytes)
         apsw.soft_heap_limit(0)
 
@@ -189,18 +189,18 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     retries: list[bool] = []
-    monkeypatch.setattr(memory.HostMemory, "check", lambda _: None)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "check", lambda _: None)
 
     def relieve(*_: object) -> None:
         retries.append(True)
         apsw.hard_heap_limit(DEFAULT_CONFIG.sqlite_heap_bytes)
 
-    monkeypatch.setattr(memory.HostMemory, "_wait_for_relief", relieve)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "_wait_for_relief", relieve)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             long = host.start(host.shop, ENDLESS, number=34_003)
-            await until(lambda: host.sqlite.memory._meters)
+            await until(lambda: host.resources.memory._meters)
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             await host.run(host.blog, "INSERT INTO t VALUES (length(randomblob(4000000)))")
             assert retries
@@ -214,15 +214,15 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
 def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pressure_bytes: int, expected: type[Exception]
 ) -> None:
-    monkeypatch.setattr(memory.HostMemory, "check", lambda _: None)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "check", lambda _: None)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             number = 34_004 + pressure_bytes  # a cancelled number stays cancelled in this process
             long = host.start(host.shop, ENDLESS, number=number)
-            await until(lambda: host.sqlite.memory._meters)
+            await until(lambda: host.resources.memory._meters)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
-            host.sqlite.memory._pressure_bytes = pressure_bytes
+            host.resources.memory._pressure_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             with pytest.raises(expected, match="memory"):
                 await host.run(
@@ -237,7 +237,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
 def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
-            host.sqlite.memory._result_bytes = 100_000
+            host.resources.memory._result_bytes = 100_000
             with pytest.raises(Overloaded, match="this query has the largest"):
                 await host.run(host.shop, f"{COUNT} SELECT i FROM n WHERE i < 5000")
 
@@ -245,7 +245,7 @@ def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_one_database_cannot_use_up_admission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fairness, "HOST_QUERIES", 20)
+    monkeypatch.setattr(shared, "HOST_QUERIES", 20)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -266,7 +266,7 @@ def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch:
             for primary in (host.shop, host.blog):
                 found = await host.run(primary, "SELECT a FROM t", only_reads=True)
                 assert found.results[0].rows == [(primary.config.database,)]
-            [pid] = [one.pid for one in host.sqlite.children if one.pid]
+            [pid] = [one.pid for one in host.resources.isolated_readers if one.pid]
             assert not open_files(tmp_path, pid)
             assert not has_numpy(pid)
 
@@ -306,23 +306,25 @@ def test_stop_closes_a_forgotten_snapshot(tmp_path: Path, monkeypatch: pytest.Mo
     asyncio.run(main())
 
 
-def test_stop_waits_for_the_jobs_of_its_own_guest_without_a_limit() -> None:
+def test_stop_waits_for_the_jobs_of_its_own_guest_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylite.policies.limits.CLOSE_DATABASE_SECONDS", 0.0)
+
     def fail(_: object) -> None:
         raise ZeroDivisionError
 
     async def main() -> None:
         crashes: list[BaseException] = []
-        sqlite, release = SharedSqlite("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
-        stuck, other = Workers("stuck", pytest.fail, sqlite), Workers("other", crashes.append, sqlite)
+        resources, release = Resources.shared("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
+        stuck, other = Workers("stuck", pytest.fail, resources), Workers("other", crashes.append, resources)
         job = stuck.run(lambda: release.wait(60))
-        stopping = asyncio.create_task(stuck.stop(0.0))
+        stopping = asyncio.create_task(stuck.stop())
         other.start(lambda: None, fail)
-        await other.stop(60)
+        await other.stop()
         assert [type(one) for one in crashes] == [ZeroDivisionError]
         assert not stopping.done()
         release.set()
         await asyncio.gather(job, stopping)
-        await sqlite.stop()
+        await resources.stop()
 
     asyncio.run(main())
 

@@ -288,7 +288,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
             one.task.cancel()
         await asyncio.sleep(limits.WATCH_POLL_SECONDS + 1)
         await until(lambda: not primary.watchers._groups, 150)
-        assert (primary.watch_budget.waiters, primary.watch_budget.pauses) == (0, [])
+        assert (primary.hosting.watch_budget.waiters, primary.hosting.watch_budget.pauses) == (0, [])
 
     used(use)
 

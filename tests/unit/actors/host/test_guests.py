@@ -46,7 +46,7 @@ class Host:
     def __init__(self):
         self.started, self.tasks = [], []
         self.around = self.settings = self.served = None
-        self.guests = Guests(SimpleNamespace(host=self), lambda: None)
+        self.guests = Guests(self, SimpleNamespace(host=self), lambda: None)
 
     def hold(self, work):
         self.tasks.append(asyncio.create_task(work))

@@ -22,6 +22,7 @@ from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.scheduler.request import Request
+from raylite.actors.scheduler.resources import Resources
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
@@ -264,7 +265,8 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
     async def read() -> Any:
         source: Any = object.__new__(ReplicaCopy)
         source._file = copy.file
-        workers, reads = Workers("test", pytest.fail), PendingReads(pytest.fail)
+        resources = Resources.dedicated("test", Config(), pytest.fail)
+        workers, reads = Workers("test", pytest.fail, resources), PendingReads(pytest.fail)
         pool = ReadPool("test", str(copy.file.database), Config(), workers, source, reads, on_primary=False)
         await reads.run(pool, Request(query, machine.boottime(), 10.0))
         monkeypatch.setattr(SpeedHints, "is_fast", lambda *_: True)
@@ -273,7 +275,8 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
         request = Request(query, machine.boottime(), 10.0)
         found = pool.read_inline(query, 10.0) if inline else await reads.run(pool, request)
         await pool.close()
-        await workers.stop(10.0)
+        await workers.stop()
+        await resources.stop()
         return found
 
     execution, mark = asyncio.run(read())

@@ -15,6 +15,7 @@ import pytest
 
 from raylite.actors.scheduler import isolated
 from raylite.actors.scheduler.isolated import IsolatedReader
+from raylite.actors.scheduler.isolated_protocol import File
 from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
@@ -26,6 +27,17 @@ from raylite.policies.query import Mode, Query, Statement, Value
 STUCK = "SELECT instr(hex(zeroblob(8000000)), hex(zeroblob(4000000)) || '1') FROM t"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 COUNTERS = (7, 8, 9)
+
+
+class Reader(IsolatedReader):
+    """Reads one file."""
+
+    def __init__(self, path, config, *, on_primary):
+        super().__init__(config, keeps_file_open=True)
+        self.file = File(os.fsencode(path), on_primary)
+
+    def read(self, query, seconds):
+        return self.execute(query, seconds, COUNTERS, self.file)
 
 
 @pytest.fixture
@@ -43,8 +55,8 @@ def writer(path: str) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def reader(path: str) -> Iterator[IsolatedReader]:
-    with closing(IsolatedReader(path, DEFAULT_CONFIG, on_primary=True)) as reader:
+def reader(path: str) -> Iterator[Reader]:
+    with closing(Reader(path, DEFAULT_CONFIG, on_primary=True)) as reader:
         yield reader
 
 
@@ -56,11 +68,11 @@ def query(sql: str, *params: Value, number: int = 0) -> Query:
     return Query("test", Mode.RUN, (Statement(sql, params),), "", 30.0, number=number, only_reads=True)
 
 
-def run(reader: IsolatedReader, sql: str, seconds: float = 30.0, number: int = 0) -> Execution:
-    return reader.execute(query(sql, number=number), seconds, COUNTERS)
+def run(reader: Reader, sql: str, seconds: float = 30.0, number: int = 0) -> Execution:
+    return reader.read(query(sql, number=number), seconds)
 
 
-def serving_pid(reader: IsolatedReader) -> int:
+def serving_pid(reader: Reader) -> int:
     """Check that a query succeeds, and return the id of the process that ran it."""
     assert run(reader, "SELECT count(*) FROM t").results[0].rows == [(5,)]
     assert reader.pid is not None
@@ -84,7 +96,7 @@ def wait_for_exit(pid: int, seconds: float = 10.0) -> None:
     pytest.fail("the child is still running")
 
 
-def run_stuck(reader: IsolatedReader, stop: Callable[[], object], number: int = 0) -> Error | None:
+def run_stuck(reader: Reader, stop: Callable[[], object], number: int = 0) -> Error | None:
     timer = threading.Timer(0.3, stop)
     timer.start()
     error = run(reader, STUCK, number=number).error
@@ -117,26 +129,35 @@ def test_results_and_errors_equal_the_engines(path: str, on_primary: bool) -> No
     ]
     with (
         closing((Engine.beside if on_primary else Engine.reader)(path)) as engine,
-        closing(IsolatedReader(path, DEFAULT_CONFIG, on_primary=on_primary)) as reader,
+        closing(Reader(path, DEFAULT_CONFIG, on_primary=on_primary)) as reader,
     ):
         for one in queries:
             engine.set_counters(COUNTERS)
-            assert comparable(reader.execute(one, 30.0, COUNTERS)) == comparable(engine.execute(one, 30.0))
+            assert comparable(reader.read(one, 30.0)) == comparable(engine.execute(one, 30.0))
 
 
-def test_child_sees_new_commits(reader: IsolatedReader, writer: Engine) -> None:
+def test_child_sees_new_commits(reader: Reader, writer: Engine) -> None:
     pid = serving_pid(reader)
     write(writer, "DELETE FROM t")
     assert run(reader, "SELECT count(*) FROM t").results[0].rows == [(0,)]
     assert reader.pid == pid
 
 
+def test_close_file_ends_only_a_child_that_has_the_file_open(reader: Reader) -> None:
+    pid = serving_pid(reader)
+    reader.close_file(File(b"another", True))
+    assert serving_pid(reader) == pid
+    reader.close_file(reader.file)
+    assert is_reaped(pid)
+    serving_pid(reader)
+
+
 def test_child_applies_the_config(path: str) -> None:
-    with closing(IsolatedReader(path, Config(result_rows=2), on_primary=True)) as reader:
+    with closing(Reader(path, Config(result_rows=2), on_primary=True)) as reader:
         assert isinstance(run(reader, "SELECT a FROM t").error, LimitExceeded)
 
 
-def test_stuck_query_is_killed_and_releases_its_snapshot(reader: IsolatedReader, writer: Engine) -> None:
+def test_stuck_query_is_killed_and_releases_its_snapshot(reader: Reader, writer: Engine) -> None:
     pid, started = serving_pid(reader), time.monotonic()
     error = run(reader, STUCK, 0.5).error
     assert 0.5 < time.monotonic() - started < 2.0
@@ -151,7 +172,7 @@ def test_stuck_query_is_killed_and_releases_its_snapshot(reader: IsolatedReader,
     assert frames == copied
 
 
-def test_cancel_ends_a_stuck_query(reader: IsolatedReader) -> None:
+def test_cancel_ends_a_stuck_query(reader: Reader) -> None:
     pid, number = serving_pid(reader), time.time_ns()
     assert isinstance(run_stuck(reader, lambda: cancel(number), number), Cancelled)
     assert is_reaped(pid)
@@ -160,14 +181,14 @@ def test_cancel_ends_a_stuck_query(reader: IsolatedReader) -> None:
     assert serving_pid(reader) == pid
 
 
-def test_interrupt_ends_only_the_running_query(reader: IsolatedReader) -> None:
+def test_interrupt_ends_only_the_running_query(reader: Reader) -> None:
     reader.interrupt()
     serving_pid(reader)
     assert isinstance(run_stuck(reader, reader.interrupt), Interrupted)
     serving_pid(reader)
 
 
-def test_close_ends_the_running_query_and_is_final(reader: IsolatedReader) -> None:
+def test_close_ends_the_running_query_and_is_final(reader: Reader) -> None:
     pid = serving_pid(reader)
     assert isinstance(run_stuck(reader, reader.close), Interrupted)
     assert is_reaped(pid)
@@ -176,7 +197,7 @@ def test_close_ends_the_running_query_and_is_final(reader: IsolatedReader) -> No
     assert reader.pid is None
 
 
-def test_death_of_the_child_fails_only_the_running_query(reader: IsolatedReader) -> None:
+def test_death_of_the_child_fails_only_the_running_query(reader: Reader) -> None:
     pid = serving_pid(reader)
     error = run_stuck(reader, lambda: os.kill(pid, signal.SIGKILL))
     assert isinstance(error, Unreachable)
@@ -187,10 +208,10 @@ def test_death_of_the_child_fails_only_the_running_query(reader: IsolatedReader)
     assert serving_pid(reader) != pid
 
 
-def test_paused_child_times_out_while_a_large_request_is_sent(reader: IsolatedReader) -> None:
+def test_paused_child_times_out_while_a_large_request_is_sent(reader: Reader) -> None:
     pid = serving_pid(reader)
     os.kill(pid, signal.SIGSTOP)
-    assert isinstance(reader.execute(query("SELECT ?", "x" * 1_000_000), 0.1, COUNTERS).error, LimitExceeded)
+    assert isinstance(reader.read(query("SELECT ?", "x" * 1_000_000), 0.1).error, LimitExceeded)
     assert is_reaped(pid)
 
 
@@ -199,7 +220,7 @@ def test_paused_child_times_out_while_a_large_request_is_sent(reader: IsolatedRe
     [("/missing/python", "could not be started"), ("false", "status 1"), ("true", "status 0")],
 )
 def test_failed_start_is_reported(
-    reader: IsolatedReader, monkeypatch: pytest.MonkeyPatch, program: str, message: str
+    reader: Reader, monkeypatch: pytest.MonkeyPatch, program: str, message: str
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(sys, "executable", program)
@@ -210,14 +231,14 @@ def test_failed_start_is_reported(
 
 
 def test_missing_file_is_reported(tmp_path: Path) -> None:
-    with closing(IsolatedReader(str(tmp_path / "missing"), DEFAULT_CONFIG, on_primary=False)) as reader:
+    with closing(Reader(str(tmp_path / "missing"), DEFAULT_CONFIG, on_primary=False)) as reader:
         assert reader.pid is None
         assert "SQLite cannot access" in str(run(reader, "SELECT 1").error)
 
 
 @pytest.mark.parametrize("noticed", [True, False])
 def test_idle_child_exits_and_the_next_query_restarts_it(
-    reader: IsolatedReader, monkeypatch: pytest.MonkeyPatch, noticed: bool
+    reader: Reader, monkeypatch: pytest.MonkeyPatch, noticed: bool
 ) -> None:
     monkeypatch.setattr(isolated, "IDLE_SECONDS", 0.3)
     pid = serving_pid(reader)
@@ -228,7 +249,7 @@ def test_idle_child_exits_and_the_next_query_restarts_it(
     assert is_reaped(pid)
 
 
-def test_child_outlives_the_thread_that_started_it(reader: IsolatedReader) -> None:
+def test_child_outlives_the_thread_that_started_it(reader: Reader) -> None:
     thread = threading.Thread(target=serving_pid, args=(reader,))
     thread.start()
     thread.join()
@@ -236,7 +257,7 @@ def test_child_outlives_the_thread_that_started_it(reader: IsolatedReader) -> No
     assert serving_pid(reader) == pid
 
 
-def test_child_has_no_ray_and_no_inherited_descriptors(reader: IsolatedReader, tmp_path: Path) -> None:
+def test_child_has_no_ray_and_no_inherited_descriptors(reader: Reader, tmp_path: Path) -> None:
     with (tmp_path / "private").open("w") as file:
         os.set_inheritable(file.fileno(), True)
         process = Path(f"/proc/{serving_pid(reader)}")
@@ -247,12 +268,13 @@ def test_child_has_no_ray_and_no_inherited_descriptors(reader: IsolatedReader, t
 PARENT = """
 import sys
 from raylite.actors.scheduler.isolated import IsolatedReader
+from raylite.actors.scheduler.isolated_protocol import File
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Mode, Query, Statement
 
-reader = IsolatedReader(sys.argv[1], DEFAULT_CONFIG, on_primary=True)
+reader, file = IsolatedReader(DEFAULT_CONFIG, keeps_file_open=True), File(sys.argv[1].encode(), True)
 for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):
-    reader.execute(Query("test", Mode.RUN, (Statement(sql),), "", seconds), seconds, (0, 0, 0))
+    reader.execute(Query("test", Mode.RUN, (Statement(sql),), "", seconds), seconds, (0, 0, 0), file)
     print(reader.pid, flush=True)
 """
 

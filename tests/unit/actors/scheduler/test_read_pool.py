@@ -14,6 +14,7 @@ import pytest
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.read_pool import Counters, ReadPool
 from raylite.actors.scheduler.request import Request, RequestState, Transition
+from raylite.actors.scheduler.resources import Resources
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
@@ -99,14 +100,15 @@ def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> 
     crashes: list[BaseException] = []
 
     async def main() -> None:
-        workers = Workers("shop", crashes.append)
+        workers = Workers("shop", crashes.append, Resources.dedicated("shop", DEFAULT_CONFIG, crashes.append))
         host = Host(path, workers)
         try:
             async with asyncio.timeout(30):
                 await case(host)
         finally:
             await host.pool.close()
-            await workers.stop(30)
+            await workers.stop()
+            await workers.resources.stop()
 
     asyncio.run(main())
     assert not crashes

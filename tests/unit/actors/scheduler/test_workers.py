@@ -11,8 +11,10 @@ from functools import partial
 import pytest
 
 from raylite.actors.scheduler.job import Job
+from raylite.actors.scheduler.resources import Resources
 from raylite.actors.scheduler.workers import JobQueue, Workers
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Unreachable
 
 WAIT_SECONDS = 30.0
@@ -20,12 +22,13 @@ WAIT_SECONDS = 30.0
 
 @contextlib.asynccontextmanager
 async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[Workers]:
-    workers = Workers("test workers", crash)
+    workers = Workers("test workers", crash, Resources.dedicated("test workers", DEFAULT_CONFIG, crash))
     try:
         async with asyncio.timeout(WAIT_SECONDS):
             yield workers
     finally:
-        await workers.stop(WAIT_SECONDS)
+        await workers.stop()
+        await workers.resources.stop()
 
 
 def run(case: Callable[[Workers], Coroutine[object, object, None]]) -> list[BaseException]:
@@ -122,17 +125,20 @@ def test_exception_in_a_callback_crashes_the_actor() -> None:
     assert run(case) == [error]
 
 
-def test_stop_waits_for_the_running_job_and_can_be_repeated() -> None:
+def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CLOSE_DATABASE_SECONDS", 0.0)
+
     async def case(workers: Workers) -> None:
         thread, release = await workers.run(threading.current_thread), threading.Event()
         running = workers.run(partial(release.wait, WAIT_SECONDS))
         with pytest.raises(Unreachable, match="did not stop"):
-            await workers.stop(0.0)
+            await workers.stop()
         with pytest.raises(Unreachable, match="have stopped"):
             await workers.run(int)
         release.set()
-        await workers.stop(WAIT_SECONDS)
-        assert running.result()
+        assert await running
+        await workers.stop()
+        await workers.resources.stop()
         assert not thread.is_alive()
 
     assert not run(case)
@@ -173,7 +179,7 @@ def test_stop_rejects_queued_jobs() -> None:
     async def case(workers: Workers) -> None:
         jobs = JobQueue(workers)
         running, queued = jobs.run(lambda: 7), [jobs.run(int), jobs.run(int)]
-        await workers.stop(WAIT_SECONDS)
+        await workers.stop()
         assert running.result() == 7
         assert all(isinstance(one.exception(), Unreachable) for one in queued)
 

@@ -16,7 +16,7 @@ from tests.unit.stream_world import KEY, LARGE, append, run_on, until
 
 from raylite.actors.cluster.locations import Locations
 from raylite.actors.service import service as services
-from raylite.actors.service.service import Hosting, Service
+from raylite.actors.service.service import Service
 from raylite.actors.stream import trunk_pool
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Handler, Later
@@ -38,8 +38,7 @@ class Echo(Service):
     """Responds with the request, unless `respond` is set. It is the host of the services in `guests`."""
 
     def __init__(self, name: str, world: World, host: Echo | None = None) -> None:
-        hosting = Hosting(host, cast("Any", None)) if host else None
-        super().__init__(name, "enam", SETTINGS, world, hosting=hosting)
+        super().__init__(name, "enam", SETTINGS, world, host=host)
         self.guests: dict[str, Service] = {}
         self.handled: list[Payload] = []
         self.respond: Handler = lambda connection, payload: payload

@@ -1,0 +1,54 @@
+"""What a primary or replica takes from its process, whether the process is a host or the actor's own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from raylite.actors.features.calls.pool import FunctionPool
+from raylite.actors.features.live.budget import WatchBudget
+from raylite.actors.scheduler.resources import Resources
+from raylite.actors.service.service import Service
+from raylite.policies import limits
+from raylite.policies.config import Config
+
+
+@dataclass(frozen=True, slots=True)
+class Hosting:
+    """The state that exists once in each process with databases: the scheduler's resources, and that of the features.
+
+    A host hands the same object to all its guests. A dedicated actor creates its own.
+
+    Attributes:
+        host: The host, or None in a dedicated actor.
+        resources: The threads, memory, admission and child processes for SQL.
+        functions: The processes that run the functions of `Database.call`.
+        watch_budget: The load of the live queries.
+    """
+
+    host: Service | None
+    resources: Resources
+    functions: FunctionPool
+    watch_budget: WatchBudget = field(default_factory=WatchBudget)
+
+    @classmethod
+    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Hosting:
+        """Return the state of a dedicated actor. See `Resources.dedicated` for the arguments."""
+        return cls(None, Resources.dedicated(name, config, crash), FunctionPool(config, 1))
+
+    @classmethod
+    def shared(cls, host: Service) -> Hosting:
+        """Return the state that the guests of a host share."""
+        config = host.settings.config
+        resources = Resources.shared(host.name, config, host.around.crash)
+        return cls(host, resources, FunctionPool(config, limits.CALL_PROCESSES))
+
+    async def release(self) -> None:
+        """End the use by a primary or replica that has closed its files. Stop everything, unless a host shares it."""
+        if self.host is None:
+            await self.stop()
+
+    async def stop(self) -> None:
+        """End the threads and the child processes. Safe to repeat."""
+        await self.functions.stop()
+        await self.resources.stop()
