@@ -29,13 +29,13 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
 _SWEPT: Final = "swept"
-"""The file in the primary's directory that holds the time of the last sweep, in seconds since 1970."""
+"""The file in the primary's directory that holds the Unix time of the last retention pass."""
 _OVERDUE_SWEEPS: Final = 24
-"""A primary sweeps at its start only if this many sweeps were missed. History expires in steps of a day."""
+"""A primary runs retention at its start only if this many passes were missed. History expires a day at a time."""
 
 
 class Maintenance:
-    """The background work on one database's archive. While nothing is uploaded, it waits only for the next sweep.
+    """The background work on one database's archive. Without uploads, it waits only for the next retention pass.
 
     Attributes:
         problem: What is wrong with the archive, or "".
@@ -59,10 +59,10 @@ class Maintenance:
         self._sweep_if_overdue()
 
     def inspected(self, held: Held | None) -> None:
-        """Use what the uploader has found in the archive, which saves a check at each start."""
+        """Schedule work from the uploader's inspection of the archive, which saves a check at each start."""
         if held is not None and (held.problems or held.wants_snapshot()):
             self._check_by(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
-        if self._swept is None:  # a new directory: assume no sweep since the newest snapshot
+        if self._swept is None:  # a new directory: assume no retention pass since the newest snapshot
             first_us = held.chain.steps[0].segment.last_us if held and held.chain.steps else None
             self._swept = wall() if first_us is None else min(wall(), first_us / 1e6)
             self._is_swept_saved = False
@@ -70,11 +70,11 @@ class Maintenance:
             self._changed.set()
 
     def extended(self) -> None:
-        """Check the archive after a while, because it has grown since it was last inspected."""
+        """Schedule a check of the archive, because it has grown since it was last inspected."""
         self._check_by(boottime() + limits.COLD_KEEP_SECONDS)
 
     def repaired(self) -> None:
-        """Note that a snapshot of the live database has replaced an unreadable history."""
+        """Record that a snapshot of the live database has replaced an unreadable history."""
         self._unreadable = None
 
     async def run(self, on_sweep: Callable[[], None]) -> None:

@@ -1,6 +1,7 @@
-"""Keeps a primary's database in cold storage, and lets the followers trim what is uploaded.
+"""Keeps a primary's database in cold storage, and serves time travel, forks and verification from there.
 
-The work is driven by commits. Once everything is uploaded and trimmed, only the timer of the next sweep remains.
+Commits drive the uploads, after which the followers compact their logs. Once that is done, only the timer of the next
+retention pass remains.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ from raylite.policies.system import Settings
 __all__ = ["Archiving", "CommittedLog", "as_problem"]
 
 _TRIM_BACKOFF: Final = 4
-"""Growth of the interval between repeats of a trim. The repeats end after 21 minutes, and restart with each sweep."""
+"""The growth of the interval between repeats of a compaction request.
+
+The repeats end after 21 minutes, and start again with each retention pass.
+"""
 
 
 class Archiving:
@@ -92,7 +96,7 @@ class Archiving:
     # Uploads
 
     def committed(self) -> None:
-        """Note that more entries are committed. This is called on the write path, so it must be cheap."""
+        """Schedule a count of newly committed bytes. This is called on the write path, so it must be cheap."""
         if self._count_timer is None and not self._access.is_fenced:
             self._count_timer = asyncio.get_running_loop().call_later(limits.COLD_COUNT_SECONDS, self._count)
 
@@ -139,13 +143,13 @@ class Archiving:
             self._uploader.committed(committed - self._counted_bytes)
             self._counted_bytes = committed
 
-    # Trimming
+    # Log compaction
 
     def _held(self, _: Bookmark) -> None:
         self._trim_later()
 
     def _trim_later(self) -> None:
-        """Trim after a delay, so that a copy that is starting from the archive still finds the rest of the log."""
+        """Compact after a delay, so that an actor that starts from the archive still finds the later entries."""
         held = self._uploader.core.held
         if held is not None and not self._is_trim_due:
             self._is_trim_due = True
@@ -158,9 +162,9 @@ class Archiving:
             self._trim_timer = asyncio.get_running_loop().call_later(seconds, self._trim, held, seconds)
 
     def _trim(self, held: Bookmark, waited_seconds: float) -> None:
-        """Followers do not acknowledge a trim and can miss it, so it is repeated at growing intervals."""
+        """Ask the followers to compact. They can miss the request, so it is repeated at growing intervals."""
         self._is_trim_due = False
-        if self._uploader.core.covers(held):  # otherwise the archive has turned out to be damaged
+        if self._uploader.core.covers(held):  # otherwise the archive has turned out to be corrupt
             self._source.trim(held)
         if self._uploader.core.held != held:
             self._trim_later()
@@ -187,7 +191,7 @@ class Archiving:
         self._uploader.resume()
 
     async def _bridge_gaps(self, take: Callable[[], Awaitable[Taken]]) -> None:
-        """Restart the archive whenever it has lost entries that the followers have already trimmed."""
+        """Restart the archive whenever it has lost entries that the followers have already compacted."""
         backoff, failures = Backoff(limits.COLD_KEEP_SECONDS, limits.COLD_SWEEP_SECONDS), 0
         while True:
             await self._uploader.gap.wait()
@@ -279,7 +283,7 @@ class Archiving:
 
 @contextlib.asynccontextmanager
 async def _scratch(directory: Path) -> AsyncGenerator[Path]:
-    """Yield the path for a temporary folder in a copy's directory, and remove the folder afterwards."""
+    """Yield the path for a temporary folder in the primary's directory, and remove the folder afterwards."""
     folder = scratch_folder(directory)
     try:
         yield folder

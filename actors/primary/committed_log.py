@@ -15,9 +15,11 @@ class CommittedLog:
         self._replicator = replicator
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
-        """Confirmed pieces behind the place `after`, about as many bytes as a follower reads at once; [] at the end.
+        """Return the committed chunks after a position, up to about one follower read. Return [] at the log's end.
 
-        Raises `Corrupt` if `after` is not in the log any more, `Unreachable` if no follower that answers has them.
+        Raises:
+            Corrupt: The log no longer has the position `after`.
+            Unreachable: No follower that responds has the chunks.
         """
         if not self.waiting_bytes(after):
             return []
@@ -36,32 +38,32 @@ class CommittedLog:
         return found.chunks
 
     def newest(self) -> Bookmark:
-        """The newest confirmed entry."""
+        """Return the newest committed entry."""
         committed = self._replicator.core.committed
-        assert committed is not None, "a leader has opened this"
+        assert committed is not None, "the takeover is complete"
         return committed
 
     def committed_bytes(self) -> int:
-        """Return the bytes of pieces that were committed in this epoch."""
+        """Return the size of the chunks that were committed in this epoch."""
         leader = self._replicator.core.leader
-        assert leader is not None, "it has opened this"
+        assert leader is not None, "the takeover is complete"
         waiting = leader.window.run(leader.commit_index.ordinal, leader.window.end)
         return leader.window.added - sum(one.size for one in waiting)
 
     def trim(self, held: Bookmark) -> None:
-        """Followers need no more what cold storage holds."""
+        """Let the followers compact their logs up to an entry that cold storage holds."""
         self._replicator.trim(held)
 
     def epochs(self) -> tuple[tuple[int, int], ...]:
-        """The table of epochs."""
+        """Return the log's table of epochs. See `History`."""
         history = self._replicator.core.history
-        assert history is not None, "a leader has opened this"
+        assert history is not None, "the takeover is complete"
         return history.epochs
 
     async def has(self, position: Bookmark) -> bool:
-        """Whether this is a place of the log, as far as that can still be told."""
+        """Return whether the log contains this position, or True if that can no longer be determined."""
         history = self._replicator.core.history
-        assert history is not None, "a leader has opened this"
+        assert history is not None, "the takeover is complete"
         if not history.contains(position):
             return False
         if history.remembers(position):
@@ -73,8 +75,8 @@ class CommittedLog:
         )
 
     def waiting_bytes(self, after: Bookmark) -> int:
-        """Return 1 if anything after this place is committed, else 0. The size is not known."""
+        """Return 1 if anything after this position is committed, else 0. The real size is not known."""
         committed = self.newest()
         if after.digest == committed.digest:
             return 0
-        return int(after.sequence <= committed.sequence)  # of the same one: `after` lies within that entry
+        return int(after.sequence <= committed.sequence)  # if equal, `after` lies within that entry

@@ -1,4 +1,4 @@
-"""Tells followers which entries cold storage holds, and tells a follower again if it was away or behind."""
+"""Asks the followers to compact the entries that cold storage holds, and asks again if a follower missed that."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raylite.policies.quorum import Member
 
 
 class Compaction:
-    """The trims of one primary. A follower trims only up to the commit position that it knows."""
+    """The compaction requests of one primary. A follower compacts only up to the commit index that it knows."""
 
     def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
         self._core, self._link = core, link
@@ -23,22 +23,22 @@ class Compaction:
         self._due: set[str] = set()
 
     def start(self, held: Bookmark) -> None:
-        """Send a trim up to this committed entry to all followers."""
+        """Ask all followers to compact their logs up to this committed entry."""
         self._held, self._done, self._due = held, set(), set()
         for peer in self._peers():
             self._send(peer, held)
 
     def is_owed(self, peer_id: str) -> bool:
-        """Return whether this follower has not acknowledged the latest trim."""
+        """Return whether this follower has not acknowledged the latest compaction request."""
         return self._held is not None and peer_id not in self._done
 
     def repeat(self, peer_id: str) -> None:
-        """Send an unacknowledged trim again once this follower has caught up."""
+        """Send an unacknowledged compaction request again once this follower has caught up."""
         if self.is_owed(peer_id):
             self._due.add(peer_id)
 
     def tick(self) -> None:
-        """Send the repeated trims that can take effect now."""
+        """Send the repeated compaction requests that can take effect now."""
         if self._due and self._held is not None:
             for peer in self._peers():
                 if peer.id in self._due and _knows(peer, self._held):
@@ -49,12 +49,12 @@ class Compaction:
         return [one for one in leader.peers.values() if one.member and not one.conflict] if leader else []
 
     def _send(self, peer: Peer, held: Bookmark) -> None:
-        assert peer.member is not None, "only followers trim"
+        assert peer.member is not None, "only followers compact"
         assert self._core.history is not None, "a leader has a history"
         is_complete = _knows(peer, held)
         (self._due.discard if is_complete else self._due.add)(peer.id)
-        trim = m.Compact(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
-        self._link(peer.member).post(trim, partial(self._replied, peer.id, held if is_complete else None))
+        request = m.Compact(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
+        self._link(peer.member).post(request, partial(self._replied, peer.id, held if is_complete else None))
 
     def _replied(self, peer_id: str, held: Bookmark | None, reply: object) -> None:
         if isinstance(reply, m.Compacted) and held == self._held:

@@ -1,6 +1,6 @@
-"""Find confirmed entries without asking the followers, for a takeover that cannot trust its quorum.
+"""Finds committed entries without asking the followers, for a takeover that cannot trust its quorum.
 
-Cold storage and the records of database copies only ever name confirmed entries.
+Cold storage and the records of database files name only committed entries.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raylite.policies.system import Settings, copy_directory
 
 
 async def supply_evidence(takeover: Takeover, service: Service, name: str) -> None:
-    """Give the takeover the newest confirmed entry, if it asks for one. An ordinary takeover reads nothing."""
+    """Give the takeover the newest committed entry, if it asks for one. An ordinary takeover reads nothing."""
     takeover.expects_evidence = True
     while takeover.adopted is None:
         if takeover.awaited and takeover.expects_evidence:
@@ -37,7 +37,7 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
 
 
 async def newest_committed(service: Service, database_id: str) -> Bookmark | None:
-    """Return the newest entry in this node's copies or in cold storage. Skip a source that fails or is slow."""
+    """Return the newest entry in this node's database files or in cold storage. Skip a source that fails or is slow."""
     copies = service.path(copy_directory(database_id, "primary")).parent
     found: list[Bookmark] = []
     with suppress(Error, TimeoutError):
@@ -48,7 +48,7 @@ async def newest_committed(service: Service, database_id: str) -> Bookmark | Non
 
 
 def _in_copies(copies: Path) -> list[Bookmark]:
-    """A reboot invalidates a copy's file, but its record still proves that the entry was confirmed."""
+    """Return the entries in the files' records. A reboot invalidates a file, but its record still proves a commit."""
     found: list[Bookmark] = []
     with suppress(OSError):
         for path in copies.glob("*/record"):

@@ -27,12 +27,12 @@ async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: s
     while True:
         await asyncio.sleep(max(seconds - idleness.seconds, min(seconds, limits.SETTLED_SECONDS) / 4))
         if idleness.seconds >= seconds:
-            with contextlib.suppress(Error):  # it says so again
+            with contextlib.suppress(Error):  # the request is repeated
                 await registrar.rest(database_id)
 
 
 async def is_settled(leader: Leader, archiving: Archiving | None) -> bool:
-    """Whether all that a primary has confirmed is in cold storage, if there is any, and it has nothing else."""
+    """Upload the committed log, and return whether nothing else is pending: no entry, repair or conflict."""
     if leader.heals or leader.conflicts or leader.commit_index.uncommitted:
         return False
     position = leader.committed

@@ -1,4 +1,4 @@
-"""A leader's reads of its own log, from followers that hold it."""
+"""Reads a primary's own log back from the followers that hold it."""
 
 from __future__ import annotations
 
@@ -20,18 +20,24 @@ from raylite.policies.quorum import Member
 
 
 class LogReading:
-    """One reign's. link: the connection to a follower, dialled if need be."""
+    """Reads the log for one primary. `link` returns the connection to a follower, and dials it if necessary."""
 
     def __init__(self, reign: PrimaryCore, link: Callable[[Member], Link]) -> None:
         self._core, self._link = reign, link
         self._silent: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.Missing:
-        """What some follower holds behind `after`, nothing only if none has more; or that none that answers holds it.
+        """Return the chunks after a position from some follower, or `Missing` if no follower that responds has it.
 
-        One that hangs is given a share of the time, and is asked last from then on. confirmed: only pieces that are; a
-        follower may still hold others, of a reign that came to nothing. Raises `Unreachable` if none that agrees
-        answers.
+        The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
+        asked last from then on.
+
+        Args:
+            after: The position.
+            committed: Return only committed chunks. A follower may still hold chunks of an epoch that was abandoned.
+
+        Raises:
+            Unreachable: No follower whose log matches the primary's responded in time.
         """
         try:
             async with asyncio.timeout(limits.CALL_SECONDS):
@@ -55,7 +61,7 @@ class LogReading:
                     if committed and reply.chunks:
                         reply = await self._committed(after, reply, agreed)
                         if not reply.chunks and leader is not None and leader.window.start != agreed:
-                            found = None  # of these pieces nobody can tell any more: they are read again
+                            found = None  # the window has moved, so these chunks must be read again
                             break
                     found = reply
                     if reply.chunks:
@@ -67,10 +73,10 @@ class LogReading:
             await asyncio.sleep(limits.RETRY_SECONDS)
 
     async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
-        """Of these pieces those that are. agreed: see `Leader.has_committed`."""
+        """Return the committed prefix of the reply's chunks. For `agreed`, see `Leader.has_committed`."""
         chunks = await asyncio.to_thread(describe_all, after, reply.chunks)
         leader = self._core.leader
-        assert leader is not None, "a leader has read this"
+        assert leader is not None, "only a leader reads the log"
         count = sum(1 for _ in takewhile(lambda chunk: leader.has_committed(chunk.position, agreed), chunks))
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 

@@ -1,8 +1,8 @@
-"""How a primary keeps its database at five followers: it finds them, has lost ones join anew, and replaces others.
+"""Keeps a database at five followers: discovers them, rejoins those that lost their log, and replaces dead ones.
 
-Who the members are is in the log, so only the primary can change it. A newcomer has an empty log, and counts once it
-holds all that is confirmed and the members are changed (docs/internals/protocol.md). With too many followers gone
-there is no quorum to change the members, and nothing happens.
+The membership is stored in the log, so only the primary can change it. A new follower starts with an empty log. It
+counts towards the quorum once it holds every committed entry and the membership has changed
+(docs/internals/protocol.md). If too many followers are gone, there is no quorum for a change, and nothing happens.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _SPARE_ADVICE: Final = (
 
 
 class _Reviews:
-    """Paces a task that looks after the members. An on-demand primary looks only after `due` was set."""
+    """Paces a task that reviews the membership. An on-demand primary reviews it only after `due` was set."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._on_demand, self.due = replicator.core.on_demand, asyncio.Event()
@@ -47,10 +47,12 @@ class _Reviews:
 
 
 class Replacing:
-    """Replaces followers that are gone for good, one after the other, by itself or by command.
+    """Replaces followers one at a time, because they have been silent for long or on an operator's command.
 
-    The registry chooses the newcomers. This runs until it is cancelled. problem: why a follower could not be replaced,
-    or "". noted: the members that the registry is known to have.
+    The registry chooses the new followers. `noted` is the membership that the registry is known to have.
+
+    Attributes:
+        problem: Why a follower could not be replaced, or "".
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class Replacing:
         self.problem = ""
 
     async def run(self) -> None:
-        """Looks again and again."""
+        """Review the membership periodically, until cancelled."""
         while True:
             if self._wanted or self._noted != self._replicator.core.members:
                 self._reviews.due.set()
@@ -74,10 +76,16 @@ class Replacing:
                 await self._look(leader)
 
     async def replace(self, follower: str, other: str) -> str:
-        """Replaces this follower, by `other` if that is not "": the name of the one that came; "" if it was no member.
+        """Replace a follower with `other`, or with the registry's choice if `other` is "".
 
-        Returns once the newcomer holds everything and the members are changed. Raises `NotAllowed` if `other` is a
-        member, `Unreachable` if there is nobody, or if it takes long: then it goes on by itself, or not.
+        Returns:
+            The name of the new follower, once it has caught up and the membership has changed. "" if `follower` was not
+                a member.
+
+        Raises:
+            NotAllowed: `other` is already a member.
+            Unreachable: There is no spare follower, or the replacement timed out. After a timeout it may still
+                complete.
         """
         before = self._names()
         if follower not in before:
@@ -134,14 +142,14 @@ class Replacing:
             self.problem = error.summary
 
     def _gone(self, leader: Leader) -> Member | None:
-        """Whom to replace: whoever somebody wants replaced, else the one that has been silent for longest."""
+        """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
         current, now = leader.members.current, boottime()
         wanted = [one for one in current if one.follower in self._wanted]
         if wanted or not leader.voters.has_quorum(now):
             return wanted[0] if wanted else None
 
         def silence(member: Member) -> float:
-            """Replacing a follower with a conflicting log would end the report of data loss."""
+            # Replacing a follower with a conflicting log would end the report of data loss.
             peer = leader.peers[peer_of(member)]
             return 0.0 if peer.conflict else peer.silence(now)
 
@@ -149,7 +157,7 @@ class Replacing:
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
 
     async def _replace(self, leader: Leader, gone: Member) -> str:
-        """Begins, unless a newcomer gets on, this one's or another's; why that cannot be, "" if it can."""
+        """Start a replacement, unless some new follower is catching up. Return why it cannot start, or ""."""
         wanted = self._wanted.get(gone.follower, "")
         if leader.awaited is not None:
             former, newcomer = leader.awaited
@@ -178,20 +186,20 @@ class Replacing:
 
 
 AskOnce = Callable[[str, Payload], Awaitable[Payload | None]]
-"""The answer of the actor of this name to one request; raises an `Error`."""
+"""Sends one request to the named actor and returns its response. Raises an `Error`."""
 
 
 class Finding:
-    """Asks who the members are when a reign begins, if those that it was told of know better, or are all gone.
+    """Discovers the current membership during a takeover, in case the primary was started with an outdated one.
 
-    They may have joined anew, or been replaced, since that was noted. What counts is what the newest log says.
+    Followers may have rejoined or been replaced since the registry recorded them. The newest log decides.
     """
 
     def __init__(self, takeover: Takeover, registrar: Registrar, ask: AskOnce) -> None:
         self._takeover, self._registrar, self._ask = takeover, registrar, ask
 
     async def run(self) -> None:
-        """Until a quorum has promised."""
+        """Inspect the followers periodically, until a quorum has accepted the primary."""
         while not self._has_succeeded():
             await asyncio.sleep(limits.HINT_SECONDS)
             if self._has_succeeded():
@@ -222,10 +230,10 @@ class Finding:
 
 
 class Rejoining:
-    """Has followers that have lost the database, with their disk or to damage, join it anew, one after the other.
+    """Rejoins, one at a time, the followers that have lost the database's log with their disk or to corruption.
 
-    A follower that does not know its incarnation any more has no vote, and never gets that one back: it joins as
-    another one. This runs until it is cancelled.
+    A follower that has forgotten its incarnation has no vote, and never regains that incarnation. It joins under a new
+    one.
     """
 
     def __init__(self, replicator: Replicator) -> None:
@@ -234,7 +242,7 @@ class Rejoining:
         self._reviews = _Reviews(replicator)
 
     async def run(self) -> None:
-        """Looks again and again."""
+        """Review the membership periodically, until cancelled."""
         while True:
             await self._reviews.next()
             leader = self._replicator.core.leader
@@ -245,7 +253,7 @@ class Rejoining:
                     await self._replace(leader, lost)
 
     def _lost(self, leader: Leader) -> Member | None:
-        """The member that has refused for longest, if that is long enough: it may just be starting."""
+        """Return the member that has refused appends longest, unless it may only be starting."""
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[peer_of(one)].refuses]
         self._since = {one: self._since.get(one, now) for one in refusing}

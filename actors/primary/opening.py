@@ -1,4 +1,4 @@
-"""Has queries wait for a reign that is about to open."""
+"""Makes requests wait while a primary is opening its database."""
 
 from __future__ import annotations
 
@@ -19,8 +19,17 @@ from raylite.policies.query import Answer, Failure, Query
 
 
 class Opening:
-    """Whether the reign over a database, given by name and id, can be asked yet: once its first entry is confirmed and
-    its copy is whole. epoch: the reign's, 0 before it has one.
+    """Routes requests to a primary's dispatcher once the primary is open. This implements `JobRunner`.
+
+    A primary is open once its first entry is committed and its file is up to date.
+
+    Args:
+        database: The database's name.
+        database_id: Its id.
+        epoch: Returns the primary's epoch, or 0 before it has one.
+
+    Attributes:
+        problem: Why the last attempt to open the database failed, or None.
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
@@ -31,23 +40,23 @@ class Opening:
         self.problem: StorageFull | Unreachable | None = None
 
     def failed(self, problem: StorageFull | Unreachable) -> None:
-        """It cannot open for now; it is tried again."""
+        """Record why the database cannot be opened for now. The primary tries again."""
         self.problem = problem
         self._decided.set()
 
     def succeeded(self, dispatcher: Dispatcher) -> None:
-        """From now on queries can run."""
+        """Route requests to the dispatcher from now on."""
         self.problem, self._dispatcher = None, dispatcher
         dispatcher.drained_until = self._drained_until
         self._decided.set()
 
     def never(self) -> None:
-        """Another primary reigns, or none will: nobody need wait for this one."""
+        """Reject all requests from now on, because the primary is fenced or is stopping."""
         self._dispatcher = None
         self._decided.set()
 
     async def wait(self, seconds: float = limits.START_SECONDS) -> None:
-        """Waits a while for a reign that is about to open: whoever finds it then need not ask again."""
+        """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
         if self._decided.is_set():
             return
         with contextlib.suppress(TimeoutError):
@@ -55,37 +64,37 @@ class Opening:
                 await self._decided.wait()
 
     async def drain(self, seconds: float, force: bool) -> bool:
-        """See `Dispatcher.drain`. A primary that is not open has nothing to wait for, and will open drained."""
+        """Drain as `Dispatcher.drain` does. A primary that is not open has nothing to wait for, and opens drained."""
         if self._dispatcher is not None:
             return await self._dispatcher.drain(seconds, force)
         self._drained_until = boottime() + limits.SETTLED_SECONDS
         return True
 
     def ask(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
-        """See `Dispatcher.submit`; raises as `_required`."""
+        """Submit a query to the dispatcher. Raises as `_required` and `Dispatcher.submit` do."""
         return self._required(query.database).submit(query, waited, caller)
 
     async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
-        """See `Dispatcher.run`; raises as `_required`."""
+        """Run a job through the dispatcher. Raises as `_required` and `Dispatcher.run` do."""
         return await self._required(database_id).run(job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
-        """See `Dispatcher.admitted`; raises as `_required`."""
+        """Count a block as a query in flight. Raises as `_required` and `Dispatcher.admitted` do."""
         return self._required(database).admitted(bookmark)
 
     @contextlib.asynccontextmanager
     async def admitted_once_open(self, database_id: str) -> AsyncGenerator[None]:
-        """As `admitted`, but first wait for a primary that is opening."""
+        """Wait while the primary is opening, then count the block as a query in flight."""
         await self.wait(limits.OPENING_SECONDS)
         with self.admitted(database_id, ""):
             yield
 
     def damaged(self, error: Corrupt) -> None:
-        """The copy is; see `Dispatcher`."""
+        """Report that the primary's database file is corrupt."""
         self._required(self._database_id).damaged(error)
 
     def _required(self, database: str) -> Dispatcher:
-        """For queries about that database, by id; raises `NotPrimary`, or why this primary cannot open."""
+        """Return the dispatcher for the database with this id. Raises `NotPrimary`, or why the primary cannot open."""
         if self.problem is not None:
             raise self.problem
         if self._dispatcher is None or database != self._database_id:

@@ -16,14 +16,15 @@ from raylite.actors.service.service import Hold
 from raylite.policies.errors import Corrupt
 
 _readers = DaemonExecutor(2, "chunks")
-"""Heartbeats wait behind what these read: no copy or export may be in their way."""
+"""The threads that read chunks from the WAL. Heartbeats wait for them, so no file copy or export may share them."""
 Send = Callable[[Ship, list[bytes]], None]
 Missing = Callable[[str, int], None]
 
 
 class Outbox:
-    """The messages that wait for one peer, almost always none: they leave in order, and what is not in memory is read
-    outside the loop. window: the leader's, whose pieces are all `NewChunk` here.
+    """Sends messages to one peer in order. It is almost always empty.
+
+    Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
     """
 
     def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
@@ -32,7 +33,7 @@ class Outbox:
         self._draining = False
 
     def ship(self, ship: Ship) -> None:
-        """Sends it now if its bytes are at hand and nothing waits before it, else as soon as they are read."""
+        """Send the message now if its chunks are in memory and the queue is empty, and otherwise once they are read."""
         if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
             made = self._window.run(ship.first, ship.end)
             chunks = [
@@ -47,7 +48,7 @@ class Outbox:
             self._hold(self._drain())
 
     def clear(self) -> None:
-        """Drops what waits: the connection is gone, or the peer goes on from elsewhere."""
+        """Drop the queued messages, because the connection was lost or the peer continues from another position."""
         self._waiting.clear()
 
     async def _drain(self) -> None:
@@ -65,13 +66,13 @@ class Outbox:
         self._draining = False
 
     async def _load(self, ship: Ship) -> list[bytes] | None:
-        """Load the message's pieces. Return None if one has left the window or its WAL has restarted."""
+        """Load the message's chunks. Return None if one has left the window or its WAL has restarted."""
         chunks: list[bytes] = []
         for ordinal in range(ship.first, ship.end):
             if ordinal < self._window.first:
                 return None
             made, before = self._window.chunk(ordinal), self._window.position(ordinal)
-            assert isinstance(made, NewChunk), "a leader proposes what was made here"
+            assert isinstance(made, NewChunk), "the window holds only this primary's chunks"
             source = made.source
             if isinstance(source, Span):
                 try:

@@ -1,4 +1,4 @@
-"""What a primary does with earlier states of its database: reading, restoring, forking, and a check that they hold."""
+"""A primary's time travel: reads, restores and forks of earlier states, and verification of cold storage."""
 
 from __future__ import annotations
 
@@ -28,9 +28,16 @@ from raylite.policies.status import Restored, TimeSpan, Verified
 
 
 class PrimaryPast:
-    """Earlier states of one primary's database. cold: whether there is cold storage; archive: None before the reign is
-    open; place: where a database's primary, if it is on this node, has its files; hold: keeps what goes on when a call
-    has ended.
+    """Serves the earlier states of one primary's database.
+
+    Args:
+        database: The database's name.
+        database_id: Its id.
+        opening: Admits requests, and runs write jobs.
+        cold: Whether the system has cold storage.
+        archive: Returns the archive, or None before the primary is open.
+        place: Returns the directory in which the primary of a database id would keep its files on this node.
+        hold: Starts a background task.
     """
 
     def __init__(
@@ -49,44 +56,48 @@ class PrimaryPast:
         self._place, self._hold = place, hold
 
     def of(self, database_id: str) -> PrimaryPast:
-        """This one, if it is that database's; raises `DatabaseNotFound`."""
+        """Return this object, or raise `DatabaseNotFound` if it belongs to a database with another id."""
         if database_id != self._database_id:
             raise DatabaseNotFound(self._database, self._database_id)
         return self
 
     async def read(self, query: Query, cursor: Cursor | None = None) -> tuple[Execution, Bookmark]:
-        """What the query finds in the database as it was; see `Archiving.read`."""
+        """Run a query on the state at `query.at`. Return its result and that bookmark. See `Archiving.read`."""
         with self._opening.admitted(query.database, query.at):
             goal = Bookmark.parse(query.at)
             return await self._required().read(query, goal, cursor), goal
 
     async def moment(self, time_us: int) -> str:
-        """See `Archiving.moment`."""
+        """Return the bookmark of the database's state at a Unix time in microseconds. See `Archiving.moment`."""
         await self._opening.wait()
         return await self._required().moment(time_us)
 
     async def span(self) -> TimeSpan:
-        """See `Archiving.span`."""
+        """Return the range of history that can be read."""
         await self._opening.wait()
         return await self._required().span()
 
     async def prepare(self, bookmark: str) -> Path:
-        """The database as it was at that bookmark, in a file of this node's cache. Raises what `Past.file` raises."""
+        """Return a file in this node's cache with the state at a bookmark. Raises as `Archiving.file` does."""
         await self._opening.wait()
         with self._opening.admitted(self._database_id, bookmark):
             return await self._required().file(Bookmark.parse(bookmark))
 
     async def restore(self, bookmark: str) -> Restored:
-        """Makes the database what it was at that bookmark, as one entry. Raises what a write raises."""
+        """Restore the database to its state at a bookmark, as one new log entry. Raises as a write does."""
         with closing(Replacement(await self.prepare(bookmark), bookmark)) as replacement:
             _, mark = await self._opening.run(self._database_id, replacement)
             return Restored(str(mark), replacement.undo)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
-        """Makes what a database of that id begins with, in cold storage. bookmark: "" for what this one is now.
+        """Create a fork's first snapshot in cold storage, at a bookmark or, for "", at the current state.
 
-        Of what this database is now a clone is laid where the fork's primary looks first, if it starts on this node.
-        Raises `BookmarkError` if that entry is not kept any more, and `Unreachable` if cold storage is away.
+        For the current state, the file is also cloned into the directory that the fork's primary would use on this
+        node.
+
+        Raises:
+            BookmarkError: That state is no longer kept.
+            Unreachable: Cold storage is unavailable.
         """
         await self._opening.wait()
         with self._opening.admitted(self._database_id, bookmark):
@@ -101,21 +112,24 @@ class PrimaryPast:
         return Fork(self._database, str(goal), time_us)
 
     async def _seed(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
-        """Whoever does not find it, whole, builds the file from cold storage. It goes if nobody takes it in a while."""
+        """Clone the snapshot for the fork's primary, and remove the clone after a while if it is unused.
+
+        A primary that finds no complete clone builds its file from cold storage.
+        """
         place, base = self._place(fork_id), fork_base(fork_id, goal)
         self._hold(_unseed_later(place))
         with contextlib.suppress(Error, OSError):
             await threads.run(Generation.seed, place, fork_id, base, snapshot.clone)
 
     async def take(self) -> Taken:
-        """What the database is now, confirmed; whoever asked closes the snapshot."""
+        """Return a snapshot of the current state, once it is committed. The caller closes the snapshot."""
         await self._opening.wait()
         return await take_snapshot(self._opening, self._database_id, "")
 
     async def verify(self) -> Verified:
-        """Compares the database, whole, with what cold storage alone gives at the same entry; see `cold.verify`.
+        """Compare the whole database with a restore from cold storage at the same entry. See `cold.past.verify`.
 
-        If it is the primary's own copy that is damaged, that one is given up.
+        If the primary's own file turns out to be corrupt, the primary discards it.
         """
         taken = await self.take()
         try:

@@ -16,13 +16,16 @@ from raylite.policies.errors import (
 
 
 class Replacement(FileJob):
-    """Makes a database what the whole file at `path` holds. undo: afterwards, text of the entry before it.
+    """The write job of a time-travel restore. It replaces the database's content with the SQLite file at `path`.
 
-    The file may be removed from here on, while this waits for its turn.
+    The file is opened at once, so it may be removed while the job is queued.
+
+    Attributes:
+        undo: After the job has run, the bookmark from before the restore.
     """
 
     def __init__(self, path: Path, bookmark: str) -> None:
-        """Raises `Unreachable` if the file has gone already."""
+        """Open the file. Raises `Unreachable` if it has already been removed."""
         self._source = opened(path)
         super().__init__(limits.TRANSFER_SECONDS, bookmark)
         self._in_use = threading.Lock()  # never waited for
@@ -36,7 +39,7 @@ class Replacement(FileJob):
             self._source.close()
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
-        """The work; raises the refusal, if there is one, or what `Engine.replace` raises. Nothing is changed then."""
+        """Replace the content. Raises the refusal or SQLite's error, and then nothing has changed."""
         if refusal is not None:
             raise refusal.with_traceback(None)
         if not self._in_use.acquire(blocking=False):

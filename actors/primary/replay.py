@@ -1,4 +1,4 @@
-"""Brings a primary's file to a confirmed entry, from what followers hold, and before that what cold storage holds."""
+"""Brings a primary's file to a committed entry, from the followers' logs and, for older entries, cold storage."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Advance:
     async def __call__(self, generation: Generation, goal: Bookmark | None) -> Generation:
         """Bring the file to `goal`, or to the newest entry in cold storage. Do nothing without cold storage.
 
-        The thread writes to the copy's directory, so a cancellation waits for it. It ends at its next request.
+        The thread writes to the primary's directory, so a cancellation waits for it. It ends at its next request.
         """
         if not self._settings.cold:
             return generation
@@ -60,10 +60,10 @@ def advance_by(settings: Settings, database_id: str, until: Bookmark) -> Advance
 async def bring_up(
     read: Read, advance: Advance, directory: Directory, database_id: str, position: Bookmark
 ) -> Generation:
-    """A generation whose file holds everything up to `position`, which is confirmed, and nothing more.
+    """Return a generation whose file holds exactly the log up to the committed entry `position`.
 
-    What the directory has is used if its record stands in the log by digest and nothing else is in doubt; else the
-    file is made anew, from the log's beginning or cold storage. Raises what `read` and `advance` raise.
+    The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
+    rebuilt from the start of the log or from cold storage. Raises what `read` and `advance` raise.
     """
     generation = await threads.run(Generation.begin, directory, database_id)
     try:
@@ -92,8 +92,10 @@ async def _reach(read: Read, advance: Advance, generation: Generation, position:
 
 
 async def _from_cold(read: Read, advance: Advance, generation: Generation, base: Bookmark) -> Generation:
-    """At the newest entry that cold storage holds or, where the log has no such entry, for an older state of the
-    followers was put back, at that behind which their logs begin.
+    """Advance the file to the newest entry in cold storage.
+
+    The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
+    which the followers' logs start.
     """
     behind = generation.certain
     with suppress(Unreachable):

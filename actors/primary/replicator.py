@@ -1,4 +1,4 @@
-"""Carries out what a `PrimaryCore` decides: its connections to followers and replicas, and the bytes it ships."""
+"""Carries out the effects of a `PrimaryCore`: connects to followers and replicas, and sends them the log."""
 
 from __future__ import annotations
 
@@ -35,26 +35,26 @@ from raylite.policies.quorum import Member, Members
 _RECONNECT_POLL_SECONDS = 0.005
 
 Told = Callable[[Bookmark, Error | None], None]
-"""What a response's token is here: it gets the response's bookmark, and the error that leaves instead."""
+"""The token of a response in the output gate. It is called with the response's bookmark, and an error or None."""
 
 
 class Owner(Protocol):
-    """Who reigns: what the core wants of the database itself."""
+    """What the replicator needs from the rest of the primary."""
 
     def begin(self, adopted: Adopted) -> None:
-        """Make the reign's first entry and hand it to `Replicator.replicate`."""
+        """Create the epoch's first entry, and pass it to `Replicator.replicate`."""
 
     def replay(self, position: Bookmark) -> None:
-        """Bring the file up to this confirmed entry, then call `Replicator.replayed`."""
+        """Bring the database file up to this committed entry, then call `Replicator.replayed`."""
 
     def propose(self, members: Members) -> None:
-        """Make an entry that changes the members and hand it to `Replicator.replicate`."""
+        """Create an entry that changes the membership, and pass it to `Replicator.replicate`."""
 
     def committed(self) -> None:
-        """More is confirmed."""
+        """React to an advance of the commit index."""
 
     def fenced(self, epoch: int) -> None:
-        """A higher epoch was promised: the reign is over."""
+        """End the primary, because the followers have promised a higher epoch."""
 
 
 class Replicator:
@@ -83,24 +83,24 @@ class Replicator:
     # Events from the database
 
     def replicate(self, made: Sequence[NewChunk]) -> None:
-        """New pieces, in the log's order."""
+        """Replicate new chunks, which must be in log order."""
         self._carry_out(self.core.replicate(made, boottime()))
 
     def replayed(self) -> None:
-        """The file is where `Owner.replay` wanted it."""
+        """Report that the database file has reached the entry that `Owner.replay` asked for."""
         self._carry_out(self.core.replayed())
 
     def finished(self, waiting: Waiting) -> None:
-        """A query has run; its response waits for what it may have seen."""
+        """Hold the response of a finished query until everything that the query may have seen is committed."""
         self._carry_out(self.core.finished(waiting, boottime()))
 
     def stop(self) -> None:
-        """Ends the reign and answers whoever waits."""
+        """End the epoch, and fail the responses that wait in the output gate."""
         self._carry_out(self.core.stop())
         self._ticker.cancel()
 
     async def release(self) -> None:
-        """Gives the lease up, so that a successor need not wait it out."""
+        """Release the lease, so that the next primary need not wait for it to expire."""
         for member in self.core.members.everyone:
             release = m.Release(self.core.database, member.incarnation, self.core.epoch)
             if (link := self._links.get(peer_of(member))) is not None:
@@ -108,7 +108,7 @@ class Replicator:
         await asyncio.sleep(0)
 
     def trim(self, held: Bookmark) -> None:
-        """Tells followers that cold storage holds everything up to this confirmed entry."""
+        """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
         self._carry_out(self.core.spread_commit(boottime()))
         self._trims.start(held)
 
@@ -124,7 +124,7 @@ class Replicator:
     # Leases on demand
 
     def renew(self) -> None:
-        """See `PrimaryCore.renew`."""
+        """Renew the lease of an on-demand primary. See `PrimaryCore.renew`."""
         self._carry_out(self.core.renew(boottime()))
 
     def rejected(self) -> None:
@@ -144,7 +144,7 @@ class Replicator:
         return leader is not None and leader.may_answer(boottime())
 
     def resume(self) -> None:
-        """Contact all followers, also those that were silent. Each gets what it lacks."""
+        """Contact all followers, including silent ones, and send each what it lacks."""
         if self.core.phase is not core.Phase.OVER:
             for peer in self._links:
                 self._trims.repeat(peer)
@@ -152,7 +152,7 @@ class Replicator:
             self._wake()
 
     def owes(self, follower: str) -> bool:
-        """Return whether this follower is silent towards this primary, or may lack an entry or a trim."""
+        """Return whether this follower is silent towards this primary, or may lack an entry or a compaction request."""
         leader = self.core.leader
         if leader is None:
             return False
@@ -163,23 +163,23 @@ class Replicator:
         )
 
     def review_members(self) -> None:
-        """Have the tasks that repair and replace followers look at the members."""
+        """Wake the tasks that rejoin and replace followers."""
         for due in self.member_reviews:
             due.set()
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
-        """Begins to put one in another's place; nothing happens while a change is under way."""
+        """Start to replace one member with another. Do nothing during another membership change."""
         current = self.core.members.current
         following = tuple(newcomer if one == former else one for one in current)
         if former in current and newcomer not in current:
             self._carry_out(self.core.change_members(following, boottime()))
 
     def keep_members(self) -> None:
-        """Gives up a change that still waits for its newcomer."""
+        """Abandon a membership change whose new follower has not caught up."""
         self._carry_out(self.core.change_members(self.core.members.current, boottime()))
 
     async def ask(self, member: Member, message: m.Join | m.Inspect) -> Payload | None:
-        """What this follower answers, whatever its incarnation; raises an `Error`."""
+        """Send a request to a follower, whatever its incarnation, and return the response. Raises an `Error`."""
         connection = self._link(member).connection
         if connection is None:
             raise Unreachable(member.follower, "the primary has no connection to this follower")
@@ -188,7 +188,7 @@ class Replicator:
     # Events from the peers
 
     def follow(self, connection: Connection, message: m.Follow) -> None:
-        """A replica asks for the stream over this connection; raises `NotPrimary`."""
+        """Start to stream the log to a replica over this connection. Raises `NotPrimary`."""
         peer, leader = message.replica, self.core.leader
         if leader and message.committed.epoch > leader.epoch and leader.may_answer(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
@@ -247,7 +247,7 @@ class Replicator:
     # Effects
 
     def _carry_out(self, effects: Sequence[core.Effect]) -> None:
-        """In order, and the first that has something to send does not wait for the others."""
+        """Carry out effects in order. A message to one peer is flushed before the next is built."""
         for effect in effects:
             match effect:
                 case Respond():
@@ -255,7 +255,7 @@ class Replicator:
                 case Ship():
                     self.cork.flush()
                     if effect.peer not in self._outboxes:
-                        assert self.core.leader is not None, "nobody else ships"
+                        assert self.core.leader is not None, "only a leader ships chunks"
                         window = self.core.leader.window
                         outbox = Outbox(window, self._append, self._missing, self._service.hold)
                         self._outboxes[effect.peer] = outbox
@@ -357,7 +357,10 @@ class Replicator:
             self._link(member).post(message, lambda reply: self._received(effect.peer, reply))
 
     def _diverge(self, peer: str) -> None:
-        """The core has forgotten this replica: one that does not make its copy anew must ask for the stream again."""
+        """Tell a replica that its log has diverged, and disconnect it, because the core has forgotten it.
+
+        A replica that does not rebuild its file must then request the stream again.
+        """
         if peer in self._replicas:
             diverged = m.Diverged(self.core.database, self.core.epoch)
             self._replicas[peer].post(diverged, lambda reply: None)
@@ -390,6 +393,6 @@ class Replicator:
             self.review_members()
 
     def _forget_former(self, contacts: set[str]) -> None:
-        """Nobody is dialled that is neither a member nor to become one."""
+        """Close the links to followers that are neither members nor joining."""
         for peer in [one for one in self._links if one not in contacts]:
             self._links.pop(peer).close()

@@ -1,4 +1,4 @@
-"""Carry out an operator's decision to continue with this primary's history, after it reported another one."""
+"""Carries out an operator's decision to keep this primary's history, after it reported a conflicting one."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from raylite.policies.errors import Error, NotPrimary, Unreachable
 
 
 class Resolution:
-    """The steps of `raylite resolve`. Each can be repeated, and returns what it did, in words."""
+    """The steps of `raylite resolve`. Each is safe to repeat, and returns messages that say what it did."""
 
     def __init__(self, service: Service, replicator: Replicator) -> None:
         self._service, self._replicator, self._core = service, replicator, replicator.core
 
     def unblock(self) -> list[str]:
-        """Let a takeover go on although its followers lack a confirmed entry."""
+        """Let a takeover continue although its followers lack a committed entry."""
         takeover = self._core.takeover
         if not takeover.is_blocked:
             return []
@@ -51,9 +51,8 @@ class Resolution:
         inspect = m.Inspect(self._core.database)
         requests = (self._service.ask_once(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
-        if (
-            not await self._replicator.has_lease()
-        ):  # the entries of a newer primary would look like a conflict
+        # The entries of a newer primary would look like a conflict.
+        if not await self._replicator.has_lease():
             raise NotPrimary(self._core.name, self._core.epoch)
         done: list[str] = []
         for follower, held in zip(followers, answers, strict=True):
@@ -96,7 +95,7 @@ class Resolution:
         ]
 
     async def check_cold_storage(self, archiving: Archiving) -> list[str]:
-        """Say so if the archive ends in another history."""
+        """Return a message if the archive ends in another history."""
         foreign = await archiving.foreign_entry()
         if foreign is None:
             return []

@@ -1,4 +1,4 @@
-"""The periodic test restore of a database from cold storage."""
+"""The periodic check that a database can be restored from cold storage."""
 
 from __future__ import annotations
 
@@ -22,17 +22,22 @@ Clock = Callable[[], float]
 
 
 class _Note(msgspec.Struct, frozen=True):
-    """Of the last drill. at: seconds since 1970; found: None before the first one, which is due as if it was not."""
+    """The stored record of the last restore check.
+
+    Attributes:
+        at: Its Unix time. Before the first check, this is a time from which that check is scheduled.
+        found: Its result, or None before the first check.
+    """
 
     at: float
     found: Verified | None
 
 
 class RestoreCheck:
-    """Now and then restores the database from cold storage alone and compares the two: that a restore works is known
-    only once it was done.
+    """Periodically restores the database from cold storage alone, and compares the result with the live file.
 
-    The schedule survives a failover, because the file `note` records the last test. `clock` is the wall clock.
+    Only a restore proves that restores work. The schedule survives a failover, because the file `note` records the last
+    check. `clock` is the wall clock.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[Verified]], note: Path, clock: Clock) -> None:
@@ -42,12 +47,12 @@ class RestoreCheck:
 
     @property
     def age_seconds(self) -> float | None:
-        """How long ago the last one was; None if there was none here."""
+        """The time since the last restore check, or None if this directory records none."""
         return max(0.0, self._clock() - self._last.at) if self._last and self._last.found else None
 
     @property
     def problem(self) -> str:
-        """What the last one found, or why there was none, in words; "" if all was well."""
+        """The problem that the last restore check found, or why it could not run, or ""."""
         found = self._last.found if self._last else None
         if found and found.problems:
             return (
@@ -56,8 +61,8 @@ class RestoreCheck:
         return self._failed
 
     async def run(self) -> None:
-        """One after the other, for ever. After one that failed the next is due as if it had not been."""
-        if self._last is None:  # spread, so that many databases do not do it at once
+        """Run restore checks until cancelled. An attempt that fails does not count as a check, and is retried."""
+        if self._last is None:  # a random offset spreads the checks of many databases
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
             before = 0.8 * limits.DRILL_SECONDS * machine.here.random()
             with contextlib.suppress(Error):
@@ -85,7 +90,7 @@ class RestoreCheck:
         if self._failures:
             longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failures, 9)
             return min(longer, limits.DRILL_SECONDS * 0.1)
-        assert self._last is not None, "it was noted at the start"
+        assert self._last is not None, "`run` has written a record"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.here.random()) - (self._clock() - self._last.at)
         return min(due, limits.DRILL_SECONDS) if due > 0 else start_delay(-due, limits.DRILL_SECONDS)
 

@@ -24,7 +24,7 @@ from raylite.policies.system import PrimaryConfig
 def create_core(
     config: PrimaryConfig, directory: Directory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryCore:
-    """Return a primary's state machine. A guest's takeover starts above the epoch of its local copy."""
+    """Return a primary's state machine. A guest's takeover starts above the epoch of its local database file."""
     core = PrimaryCore(
         config.database_id,
         config.database,
@@ -69,6 +69,6 @@ async def open_file(
             failed(error)
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt
             if isinstance(error, Corrupt) and generation is not None:
-                generation.forget()  # the replay succeeded, so the local copy is corrupt
+                generation.forget()  # the replay succeeded, so the local file is corrupt
             failed(Unreachable(actor, f"the database cannot be opened: {as_problem(error)}"))
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)

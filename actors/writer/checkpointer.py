@@ -16,10 +16,10 @@ from raylite.policies.errors import Overloaded, StorageFull, Unreachable
 
 
 class Checkpointer:
-    """Copies the WAL into the database file, but only while every entry in the WAL has a quorum.
+    """Copies the WAL into the database file, but only while every entry in the WAL is committed.
 
     Attributes:
-        full: Why the last checkpoint found no disk space, or None.
+        full: The error of the last checkpoint if it ran out of disk space, or None.
     """
 
     def __init__(

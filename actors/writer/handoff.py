@@ -1,4 +1,4 @@
-"""Passes new log pieces from the writer's thread to the event loop, with backpressure from the quorum."""
+"""Passes new log chunks from the writer's thread to the event loop, with backpressure from the quorum."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from raylite.policies import limits
 
 
 class HandOver:
-    """What the database's thread makes, on its way to the followers, no faster than it is confirmed.
+    """Carries new chunks from the writer's thread to the event loop, no faster than the followers commit them.
 
-    The loop takes it over before the results of the queries that made it.
+    The loop takes the chunks before it handles the results of the queries that created them.
     """
 
     def __init__(self, take: Callable[[Sequence[NewChunk]], None]) -> None:
@@ -29,13 +29,13 @@ class HandOver:
         return not self._flow.is_set()
 
     def put(self, made: Sequence[NewChunk]) -> None:
-        """New pieces, from the database's thread; it waits here while too much is unconfirmed."""
+        """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
         if not self._is_closed:
             self._made.append(made)
             self._flow.wait(limits.CONFIRM_SECONDS)
 
     def regulate(self, leader: Leader | None) -> None:
-        """A script or a large transaction makes pieces faster than a quorum stores them: then its thread waits."""
+        """Block or unblock `put`. A script or a large transaction can create chunks faster than they commit."""
         if (
             leader
             and not self._is_closed
@@ -46,7 +46,7 @@ class HandOver:
             self._flow.set()
 
     def take_over(self) -> None:
-        """What was made by now, on the loop; while the thread waits for followers also if that is nothing."""
+        """Deliver the waiting chunks, on the event loop. While `put` is blocked, deliver even an empty list."""
         made: list[NewChunk] = []
         while self._made:
             made += self._made.popleft()
@@ -54,6 +54,6 @@ class HandOver:
             self._take(made)
 
     def close(self) -> None:
-        """Callers were told that nothing was applied, and this primary ends: what is made from here on never leaves."""
+        """Discard all chunks from now on, because clients were told that their writes were not applied."""
         self._is_closed = True
-        self._flow.set()  # no confirmation will come, and `stop` waits for the thread
+        self._flow.set()  # nothing more will be committed, and `stop` waits for the thread

@@ -20,15 +20,15 @@ from raylite.policies.limits import OUTCOME_BYTES
 from raylite.policies.query import Rows, check_values
 
 _OF_THIS_COPY: Final = (Corrupt, Unavailable)
-"""Errors that say nothing of the query: another copy may run it."""
+"""Errors that are due to this primary and not to the query, so that another primary may still run the query."""
 
 
 _STATEMENT_BYTES: Final = 64
-"""About what a result without rows takes."""
+"""The approximate encoded size of a result without rows."""
 
 
 def is_settled(execution: Execution) -> bool:
-    """Whether this is what comes of the query, also at another copy; reads need not be remembered."""
+    """Return whether this outcome is final, also on another primary, and must be stored. A read's need not be."""
     if execution.error is None:
         return execution.wrote
     return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _OF_THIS_COPY)
@@ -41,7 +41,7 @@ class _Outcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_outcome(execution: Execution) -> bytes:
-    """What to keep of it: all, or an `OutcomeNotKept` if its rows have more than OUTCOME_BYTES."""
+    """Encode an outcome for the log. Results above `OUTCOME_BYTES` are replaced by the error `OutcomeNotKept`."""
     results, error = execution.results, execution.error
     size = sum([_STATEMENT_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
@@ -54,7 +54,7 @@ def encode_outcome(execution: Execution) -> bytes:
 
 
 def decode_outcome(encoded: bytes) -> Execution:
-    """What was done; raises `Corrupt`."""
+    """Decode a stored outcome. Raises `Corrupt`."""
     try:
         found = msgspec.msgpack.decode(encoded, type=_Outcome)
         for one in found.results:

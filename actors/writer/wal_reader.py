@@ -32,8 +32,10 @@ from raylite.policies.errors import (
 class Commit(msgspec.Struct, frozen=True):
     """One committed transaction in the WAL.
 
-    database_pages: size of the database after it; pages: (page number, frame), ascending by page number, each page
-    once, with the frame of its last version; generation: the WAL's salts, while which are the same the frames last.
+    Attributes:
+        database_pages: The size of the database after the transaction.
+        pages: The number of each changed page and the frame of its last version, sorted by page number.
+        generation: The WAL's salts. The frames stay valid until the salts change.
     """
 
     page_size: int
@@ -43,20 +45,20 @@ class Commit(msgspec.Struct, frozen=True):
 
 
 class Recent(msgspec.Struct, frozen=True):
-    """Frames `first` and after, as they are in the file."""
+    """A cache of the raw WAL frames from number `first` on."""
 
     first: int
     data: bytes
 
 
 class WalReader:
-    """The commits of one `-wal` file, which one connection writes.
+    """Reads the commits in a `-wal` file that one connection writes.
 
-    `commit` belongs to that connection's thread; `read` may be called from any.
+    `commit` belongs to that connection's thread. Any thread may call `read`.
     """
 
     def __init__(self, path: Path) -> None:
-        """The file may not exist yet; it does at the first commit."""
+        """Create the reader. The file need not exist before the first commit."""
         self._path = path
         self._fd = -1
         self._raw: bytes = b""
@@ -68,14 +70,14 @@ class WalReader:
 
     @property
     def generation(self) -> bytes:
-        """The WAL's salts: when they change, frame numbers begin anew and earlier frames are gone."""
+        """The WAL's salts. When they change, frame numbers restart and the earlier frames are gone."""
         return self._header.salts
 
     def commit(self, frames: int) -> Commit:
-        """What was committed since the last call. frames: as the WAL hook reported, right after the COMMIT.
+        """Return the transaction that has just committed. `frames` is the count that the WAL hook reported.
 
-        Memory is bounded by the page numbers: pages are read again with `read`. Raises `Corrupt` if the frames are
-        not one transaction of this WAL; nothing more can be taken from it then.
+        Only page numbers are kept in memory, and `read` loads the pages again. Raises `Corrupt` if the frames are not
+        one transaction of this WAL. The reader is then unusable.
         """
         self._load_header()
         latest: dict[int, int] = {}
@@ -115,9 +117,9 @@ class WalReader:
         return Commit(PAGE_SIZE, database_pages, pages, self._header.salts)
 
     def read(self, frame: int) -> bytes:
-        """The page in a frame: what `Commit` named while the generation is the same, any page after that.
+        """Return the page in a frame. Once the WAL's generation has changed, this can be an unrelated page.
 
-        Raises `Corrupt` if the file is shorter, OSError after `close`.
+        Raises `Corrupt` if the file is too short, and `OSError` after `close`.
         """
         recent = self._recent
         offset = (frame - recent.first) * FRAME_BYTES + FRAME_HEADER_BYTES
@@ -131,13 +133,13 @@ class WalReader:
         return page
 
     def first_page(self) -> bytes | None:
-        """Page 1 as it was last committed; None if it is in the database file. For the connection's thread."""
+        """Return the last committed page 1, or None if it is in the database file. For the connection's thread."""
         if self._first_page and os.pread(self._fd, HEADER_BYTES, 0) == self._raw:
             return self.read(self._first_page)
         return None
 
     def checkpointed(self) -> None:
-        """The WAL was copied to its end: `size` counts anew from the next commit's place in the file."""
+        """Reset `size` after a complete checkpoint. The next commit sets it to its own end in the file."""
         self.size = 0
 
     def release_memory(self) -> None:
@@ -145,7 +147,7 @@ class WalReader:
         self._recent = Recent(1, b"")
 
     def close(self) -> None:
-        """Closes the reader's own descriptor."""
+        """Close the reader's own descriptor."""
         fd, self._fd = self._fd, -1
         self._recent = Recent(1, b"")
         if fd >= 0:

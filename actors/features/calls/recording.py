@@ -21,7 +21,7 @@ class Recording:
     A part of a recording would replay without an error, and the group would then commit only a part of the call.
 
     Attributes:
-        size_bytes: The encoded size of the queries and their outcomes. It stops growing once it exceeds the room.
+        size_bytes: The encoded size of the queries and their outcomes. It stops growing once it exceeds the limit.
     """
 
     def __init__(self, room_bytes: int) -> None:

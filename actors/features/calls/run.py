@@ -45,7 +45,7 @@ _MEMORY_ADVICE: Final = "Process less data in each call, or raise the `function_
 
 @dataclass(frozen=True, slots=True)
 class CallSite:
-    """Where functions run: a database, its primary's name and region, and the processes that it may use."""
+    """The context in which a database's functions run: its name, its primary, its settings and its processes."""
 
     database: str
     actor: str
@@ -122,7 +122,7 @@ class CallRun:
         return Execution([Returned(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
 
     def _converse(self, following: Call | None) -> Finished:
-        """Serve the function until it ends."""
+        """Start the function and serve its queries until it ends."""
         call, channel = self.call, self._process.channel
         is_started, self._process.started = self._process.started is call, None
         offer = () if following is None else (self._invoke(following, following.seconds),)
@@ -250,7 +250,7 @@ class CallRun:
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
 
     def _inspect_process(self, finished: Finished) -> None:
-        """End the process if the next function would suffer from what this one left behind."""
+        """Check the process's memory, and end the process if this function's leftovers could harm the next one."""
         limit, now = self._site.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"
