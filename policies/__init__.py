@@ -1,1 +1,1 @@
-"""Values and decisions: pure, without Ray, SQLite, asyncio, time or random."""
+"""Shared data types, limits and pure decisions. Nothing here uses Ray, SQLite, asyncio, a clock or randomness."""

@@ -1,4 +1,4 @@
-"""How long to wait before trying again."""
+"""Exponential backoff with jitter, for retries."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ _DOUBLINGS = 32
 
 
 class Backoff(msgspec.Struct, frozen=True):
-    """Waits that double from `first_seconds` to at most `most_seconds`, each spread by half.
+    """Delays that double from `first_seconds` up to `max_seconds`. Jitter shortens each by up to half.
 
-    The spread keeps peers that failed together from trying again together.
+    The jitter keeps peers that failed together from retrying together.
     """
 
     first_seconds: float
@@ -26,7 +26,10 @@ class Backoff(msgspec.Struct, frozen=True):
             )
 
     def delay(self, attempt: int, jitter: float) -> float:
-        """Seconds to wait after failure number `attempt` (from 0). jitter: a random number from 0 to 1."""
+        """Return the seconds to wait after failure number `attempt`, from 0.
+
+        `jitter` is a random number from 0 to 1.
+        """
         if attempt < 0 or not 0 <= jitter <= 1:
             raise ValueError(
                 f"attempt ({attempt}) must be at least 0, and jitter ({jitter}) must be from 0 to 1"

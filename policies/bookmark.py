@@ -1,7 +1,8 @@
-"""A bookmark: the place of an entry in one database's log (rules: docs/internals/protocol.md).
+"""Bookmarks, which identify positions in one database's log (docs/internals/protocol.md).
 
-Text: `EEEEEEEE-SSSSSSSS-ssssssss-HHHHHHHHDDDDDDDDDDDDDDDDDDDDDDDD`, lower-case hex: epoch, sequence (high and
-low half), history, running digest. Fixed width, so text order is the order of history.
+The text form is `EEEEEEEE-SSSSSSSS-ssssssss-HHHHHHHHDDDDDDDDDDDDDDDDDDDDDDDD` in lower-case hexadecimal: the epoch, the
+high and low halves of the sequence number, the history and the running digest. Its width is fixed, so bookmarks sort as
+text in log order.
 """
 
 from __future__ import annotations
@@ -20,15 +21,20 @@ HISTORY_BYTES = 4
 _PACKED = struct.Struct(f">IQ{HISTORY_BYTES}s{DIGEST_BYTES}s")
 PACKED_BYTES = _PACKED.size
 _REMEMBERED = 256
-"""Many queries in a row have the same bookmarks."""
+"""Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
 _TEXT = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
 
 
 class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """An entry's place: strictly increasing along a log, tied by digest to all that came before.
+    """The position of a log entry. Positions increase strictly along a log.
 
-    epoch: 0 to 2**32-1; sequence: 0 to 2**64-1; history: 4 bytes of the database's id; digest: 12 bytes.
-    Two bookmarks of one history with the same digest stand for the same prefix of the log.
+    Two bookmarks with the same history and digest stand for the same prefix of the log.
+
+    Attributes:
+        epoch: The epoch of the primary that wrote the entry, from 0 to 2**32-1.
+        sequence: The sequence number, from 0 to 2**64-1.
+        history: 4 bytes that are derived from the database's id.
+        digest: A 12-byte hash of the log up to this position.
     """
 
     epoch: int
@@ -39,7 +45,7 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     @classmethod
     @lru_cache(_REMEMBERED)
     def parse(cls, text: str) -> Bookmark:
-        """The bookmark of this text; raises `BookmarkError` if it is not one."""
+        """Parse the text form of a bookmark. Raises `BookmarkError` if it is malformed."""
         match = _TEXT.fullmatch(text)
         if match is None:
             raise BookmarkError(
@@ -50,11 +56,11 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
 
     @classmethod
     def unpack(cls, packed: bytes | memoryview) -> Bookmark:
-        """The bookmark in these `PACKED_BYTES` bytes."""
+        """Decode a bookmark from the `PACKED_BYTES` bytes that `pack` returns."""
         return cls(*_PACKED.unpack(packed))
 
     def pack(self) -> bytes:
-        """It in `PACKED_BYTES` bytes."""
+        """Encode the bookmark in `PACKED_BYTES` bytes."""
         return _PACKED.pack(self.epoch, self.sequence, self.history, self.digest)
 
     def __str__(self) -> str:
@@ -68,14 +74,14 @@ def _text(mark: Bookmark) -> str:
 
 
 def origin(database_id: str) -> Bookmark:
-    """The place before a database's first entry: epoch 0, sequence 0, digest of its id."""
+    """Return the position before a database's first log entry: epoch 0, sequence 0 and a digest of its id."""
     raw = database_id.encode()
     history = blake2b(raw, digest_size=HISTORY_BYTES, person=b"raylite-history").digest()
     return Bookmark(0, 0, history, blake2b(raw, digest_size=DIGEST_BYTES).digest())
 
 
 def extend(digest: bytes, encoded: bytes | memoryview) -> bytes:
-    """The running digest after `encoded`: blake2b over the digest before it and all its bytes."""
+    """Return the log's running digest after `encoded`: BLAKE2b over the previous digest and those bytes."""
     state = blake2b(digest, digest_size=DIGEST_BYTES)
     state.update(encoded)
     return state.digest()

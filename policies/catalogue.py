@@ -105,20 +105,23 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def copies(self) -> dict[str, str]:
-        """The primary and replicas that should run, primary first, each with its host or ""."""
+        """The database's primary and replicas that should run, primary first, mapped to their hosts or to ""."""
         if self.state is not DatabaseState.ACTIVE:
             return {}
         route = self.route
         return {one.actor: one.host for one in (route.primary, *route.replicas)}
 
     def in_state(self, state: DatabaseState) -> DatabaseEntry:
-        """Return the entry after a transition. It has no hosts."""
+        """Return a copy of the entry in another state, without hosts. Raises `ValueError` for an invalid transition."""
         if state is not self.state and state not in TRANSITIONS[self.state]:
             raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
         return msgspec.structs.replace(self, state=state, asleep=not state.is_awake, hosts={}, on_demand=())
 
     def in_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
-        """Return the entry with these guests. If the primary is one, replicas without a host start on demand."""
+        """Return a copy of the entry with these hosts, by actor name.
+
+        If the primary has a host, the replicas without one start on demand.
+        """
         primary = primary_name(self.name)
         if primary not in hosts:
             return msgspec.structs.replace(self, hosts={}, on_demand=())
@@ -141,7 +144,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
 
 class DatabasePage(msgspec.Struct, frozen=True):
-    """Some databases in the order of their names. `total` counts all that match, on every page."""
+    """One page of the list of databases, sorted by name. `total` counts the matches on all pages."""
 
     entries: tuple[DatabaseEntry, ...]
     total: int

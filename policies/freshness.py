@@ -1,7 +1,7 @@
-"""How old a replica's data is, told from bookmarks and one clock.
+"""Estimates the lag of replicas from their bookmarks and a single clock.
 
-Whoever asks all copies how they are notes when the primary had confirmed what. A replica that does not show an entry
-which the primary had confirmed ten seconds ago has data at least ten seconds old, whatever it believes itself.
+The routing actor polls primaries and replicas, and records when it first saw each bookmark committed. A replica that
+lacks an entry which was committed ten seconds ago lags by at least ten seconds, whatever the replica itself reports.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ _STEPS = (1, 2, 5)
 
 
 class Health(msgspec.Struct, frozen=True):
-    """How a copy was when it was last asked.
+    """The result of the last poll of a primary or replica.
 
-    alive: it answered; lag_ms: its data is about this old, 0 if it is not known to lack anything, None if unknown.
+    Attributes:
+        alive: Whether the actor responded.
+        lag_ms: The approximate age of its data. It is 0 if no entry is known to be missing, and None if unknown.
     """
 
     alive: bool = True
@@ -24,17 +26,17 @@ class Health(msgspec.Struct, frozen=True):
 
 
 class Trail:
-    """What the primary of one database was seen to have confirmed: bookmarks as text, and when, in seconds.
+    """Samples of the bookmarks that one database's primary has committed, with the times at which they were seen.
 
-    Invariant: both rise. When there are too many samples every second one is dropped, so that a long trail is kept
-    in bounded memory; an age that is told from it may be too low then, never too high.
+    Invariant: both bookmarks and times increase. When there are too many samples, every second one is dropped, which
+    bounds the memory. A lag can then be underestimated, but never overestimated.
     """
 
     def __init__(self) -> None:
         self._samples: list[tuple[float, str]] = []
 
     def saw(self, bookmark: str, now: float) -> None:
-        """The primary has confirmed this entry by now."""
+        """Record that the primary had committed this bookmark by the time `now`."""
         if self._samples and bookmark <= self._samples[-1][1]:
             return
         if len(self._samples) >= HEALTH_SAMPLES:
@@ -46,16 +48,16 @@ class Trail:
         return bool(self._samples) and self._samples[-1][1] > bookmark
 
     def lag_ms(self, bookmark: str, now: float) -> float:
-        """How long ago the primary was first seen beyond this entry: 0 if less than a second, else rounded up.
+        """Return the time since the primary was first seen beyond this bookmark, or 0 if that is below a second.
 
-        To 1, 2 or 5 seconds, 10, 20, and so on: routers are told of a change and not of every second.
+        The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """
         beyond = next((seen for seen, committed in self._samples if committed > bookmark), now)
         return 1000 * rounded_up(now - beyond) if now - beyond >= 1 else 0.0
 
 
 def rounded_up(seconds: float) -> float:
-    """The smallest of 1, 2, 5, 10, 20, 50, … that is not less."""
+    """Round up to the next number of the series 1, 2, 5, 10, 20, 50, ..."""
     unit = 1
     while seconds > _STEPS[-1] * unit:
         unit *= 10

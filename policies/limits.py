@@ -1,6 +1,7 @@
-"""Every limit in one place. A name ends in its unit.
+"""Limits and timeouts that users meet, or that several modules share. The name of a size or duration ends in its unit.
 
-The docstrings of the limits that users meet are published in docs/reference/limits.md.
+A module may define a limit that only it uses. The docstrings of the limits that users meet are published in
+docs/reference/limits.md.
 """
 
 from __future__ import annotations
@@ -34,57 +35,65 @@ LAST_WORDS_SECONDS = 0.1
 DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
 BUSY_SECONDS = 1.0
-"""A statement waits this long for a lock of its file that another connection holds."""
+"""Time that a statement waits for a file lock that another connection holds."""
 NAME_CHARACTERS = 64
 """Maximum length of a database name."""
 
-# Relay
+# Replication
 FOLLOWERS = 5
 """Number of durability followers per database. A majority of them is a quorum."""
 FOLLOWER_NODES = 64
 """Maximum number of nodes that run a durability follower."""
 CHUNK_BYTES = 1 << 20
+"""Maximum size of the pages in one log chunk. A larger log entry is split into several chunks."""
 APPEND_BYTES = 1 << 20
-"""Pieces that travel in one append message; one piece always may."""
+"""Maximum size of the chunks in one append message. A message can always hold one chunk."""
 PEER_INFLIGHT_BYTES = 8 << 20
+"""Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
 REPLICA_AHEAD_CHUNKS = 64
-"""A replica gets pieces together with their confirmation, unless more than so many wait for it."""
+"""Number of uncommitted chunks above which a replica receives chunks before their commit, instead of with it."""
 WINDOW_BYTES = 32 << 20
-"""Recent pieces that a leader keeps in memory for peers that are behind."""
+"""Size of the recent chunks that a leader keeps in memory for peers that lag."""
 UNCOMMITTED_ENTRIES = 4096
+"""Number of log chunks that wait for a quorum, above which the writer's thread pauses."""
 READ_BYTES = 4 << 20
+"""Size of the log data that one request reads from a follower."""
 LEASE_SECONDS = 2.0
 """The shortest lease that an operator can set. Heartbeats and failure detection are sized for it."""
 LEASE_DRIFT_SECONDS = 0.2
+"""Margin by which a primary treats its lease as shorter than the followers do, to allow for clock drift."""
 HEARTBEAT_SECONDS = 0.3
+"""Interval at which a leader sends heartbeats to its peers."""
 TICK_SECONDS = 0.1
 """Interval at which a primary checks its heartbeats and deadlines."""
 QUORUM_LOOK_SECONDS = LEASE_SECONDS / 8
-"""A primary that has seen enough followers answer believes it for so long."""
+"""Time for which a primary reuses a successful check that a quorum of followers responds."""
 PEER_SILENCE_SECONDS = 1.5
-"""A follower that has not answered for this long does not count as answering."""
+"""Time without a response after which a follower counts as unresponsive."""
 LOG_READ_SECONDS = 2.0
-"""A follower that has not answered within this time what its log holds is passed over for another one."""
+"""Time that a follower has to respond to a read of its log. Another follower is then asked."""
 RETRY_SECONDS = 0.3
+"""Pause before a failed internal request is retried."""
 RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 RESTART_GRACE_SECONDS = 1.0
-"""The shortest such wait. It lets members that are up, but far away, answer."""
+"""Minimum time that a takeover after a restart waits for missing followers, so that distant ones can respond."""
 EVIDENCE_SECONDS = 3.0
-"""The time that such a takeover has to look for confirmed entries in cold storage and in local copies."""
+"""Time that a takeover without all followers has to look for committed entries in cold storage and local files."""
 SKIPPED_EPOCHS_LEAST = 256
+"""Minimum number of epochs that a takeover skips if it stops waiting for absent followers, which may have seen them."""
 SKIPPED_EPOCHS_MOST = 1280
-"""The fewest and most epochs that it skips if it stops waiting. The absent members may have seen those epochs."""
+"""Maximum number of epochs that a takeover skips if it stops waiting for absent followers."""
 REMEMBERED_POSITIONS = 65_536
-"""Entries of which a copy remembers the digest, to judge bookmarks exactly."""
+"""Number of recent log positions whose digests a primary or replica keeps, to validate bookmarks exactly."""
 REMEMBERED_EPOCHS = 1000
-"""Reigns of which a log tells where they began, to judge older ones."""
+"""Number of epochs whose first position a log records, to validate bookmarks whose digests are no longer kept."""
 
 # Queries
 ANSWER_GRACE_SECONDS = 0.5
-"""Whoever should have answered by a deadline is given up this much later, so that its own error comes first."""
+"""Time that a caller waits beyond a request's deadline, so that the server's own timeout error arrives first."""
 THREAD_GRACE_SECONDS = 5.0
-"""A thread waits this much longer than a query may take for the event loop that runs it."""
+"""Time beyond a query's timeout for which a blocked thread waits for the event loop that runs the query."""
 CONFIRM_SECONDS = 5.0
 """Time that a write waits for a quorum that makes no progress. The write then raises `OutcomeUnknown`."""
 BOOKMARK_WAIT_SECONDS = 1.0
@@ -99,7 +108,7 @@ REMEMBERED_KEY_BYTES = 8 << 20
 OUTCOME_BYTES = 16 << 10
 """Maximum size of a write's returned rows that a retry can resend. Larger rows raise `OutcomeNotKept`."""
 READ_ATTEMPTS = 2
-"""Copies that have a read which they do not answer: one that hangs them must not be handed to all."""
+"""Maximum number of concurrent attempts of one read. A read that hangs its server must not reach every replica."""
 GATHERING_SECONDS = 0.008
 """Longest time that a write waits for others to join its group commit, while earlier entries wait for a quorum."""
 GROUP_COMMIT_QUERIES = 64
@@ -117,25 +126,27 @@ ISOLATED_READERS = 2
 CLOSE_DATABASE_SECONDS = 30.0
 """Time that the threads of a closing database have to stop."""
 NEAR_SECONDS = 2.0
-"""A replica that has not said for so long that it lives is read by no other process of its node;"""
+"""Time without a heartbeat from a replica after which the clients on its node stop reading its file in-process."""
 NEAR_CONNECTIONS = 32
-"""A process keeps so many connections to a copy that no thread uses."""
+"""Maximum number of idle SQLite connections that a client keeps to one replica's file for in-process reads."""
 NEAR_QUERY_SECONDS = 0.01
-"""who ends a query that takes longer than this, and asks the replica."""
+"""Run time after which a client interrupts an in-process read, and sends the query to the replica."""
 QUICK_READ_MS = 1.0
-"""What took SQLite less than this before a program reads by itself, or a thread waits for without an event loop."""
+"""Run time below which a statement counts as fast. It may then run inline, in-process or over a blocking socket."""
 BLOCKING_SECONDS = 1.0
-"""A thread that asks a copy by itself waits so long for a read; then others are asked, too."""
+"""Time that a thread waits for a read on a blocking socket. The read then moves to the path that can retry."""
 BLOCKING_CONNECTIONS = 32
-"""that a process keeps to one actor for such threads between their queries."""
+"""Maximum number of idle blocking sockets that a client keeps to one actor."""
 READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTING_SECONDS = 1.0
-"""The routing actor has this long to say who serves a database; then a router that must know asks the registry."""
+"""Time that the routing actor has to return a database's route. A client that needs it then asks the registry."""
 MISSED_SECONDS = 2 * LEASE_SECONDS
-"""A primary that nobody answers for this long is reported to the registry."""
+"""Time without a response after which a primary is reported to the registry as missing."""
 REMEMBERED_TEXTS = 4096
+"""Number of entries in a cache that is keyed by SQL."""
 REMEMBERED_TEXT_CHARACTERS = 10_000
+"""Maximum length of the SQL that a cache uses as a key."""
 
 # Cursors
 CURSOR_BATCH_BYTES = 4 << 20
@@ -164,7 +175,7 @@ WATCHERS = 4096
 HOST_WATCHERS = 32_768
 """Maximum number of live queries and change feed consumers that wait at all databases of one host."""
 WATCH_POLL_SECONDS = 3.0
-"""Longest wait of one long poll. It is below MISSED_SECONDS, so a waiting copy is not taken for a hung one."""
+"""Longest wait of one long poll. It is below `MISSED_SECONDS`, so a waiting actor is not reported as missing."""
 WATCH_CPU_SHARE = 0.25
 """Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
 WATCH_CONNECTIONS = 2
@@ -190,9 +201,13 @@ FEED_KEEP_BYTES = 1 << 30
 FEED_TABLES = 256
 """Maximum number of tables in one database's change feed."""
 FEED_RECORD_BYTES = 256 << 10
+"""Maximum size of one row of the change feed's table. A larger change is split over several rows."""
 FEED_TRIM_BYTES = 2 * FEED_RECORD_BYTES
+"""Size of the old changes that one write may trim from the feed, beyond the size that it appends."""
 FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
+"""Approximate size of the rows that a consumer reads from the change feed in one query."""
 FEED_PAGE_ROWS = 1000
+"""Maximum number of rows that a consumer reads from the change feed's table in one query."""
 
 # Vector search
 VECTOR_DIMENSIONS = 4096
@@ -206,11 +221,15 @@ VECTOR_CANDIDATES = 50_000
 VECTOR_PENDING_ROWS = 256
 """Number of changed rows at which the primary updates a vector index. Searches compare these rows directly."""
 VECTOR_STEP_ROWS = 4096
+"""Maximum number of vectors that one step of an index build adds."""
 VECTOR_STEP_BYTES = 6 << 20
+"""Maximum size of the vectors that one step of an index build adds."""
 VECTOR_SAMPLE_ROWS = 25_000
+"""Maximum number of vectors in the sample that trains a vector index."""
 VECTOR_SAMPLE_BYTES = 48 << 20
 """Maximum size of the sample that a client downloads to train a vector index."""
 VECTOR_BUCKETS = 1024
+"""Maximum number of buckets in a vector index."""
 
 # Import and export
 TRANSFERS = 4
@@ -220,12 +239,13 @@ TRANSFER_BYTES = 64 << 30
 TRANSFER_SECONDS = 3600.0
 """Maximum time to apply an import or a restore, or to copy a database for an export."""
 TRANSFER_PART_BYTES = 1 << 20
+"""Size of the parts in which a client uploads an import or downloads an export."""
 TRANSFER_PARTS = 4
-"""Parts that a driver asks for, or sends, before it has the answer to the first of them."""
+"""Maximum number of parts of an import or export that a client has in flight."""
 TRANSFER_CALL_SECONDS = 30.0
-"""A driver waits this long for the answer to a part."""
+"""Time that a client waits for the response to one part of an import or export."""
 TRANSFER_HOLD_SECONDS = 1.0
-"""An actor that has nothing new to say about a transfer answers after this long."""
+"""Time for which a server holds a poll of an import or export that has made no progress."""
 TRANSFER_IDLE_SECONDS = 60.0
 """Time without client activity after which an import or export is aborted."""
 LOAD_COLUMNS = 2000
@@ -245,6 +265,7 @@ STAGING_IDLE_SECONDS = 48 * 3600.0
 
 # HTTP
 HTTP_PORT = 8787
+"""Default port of a gateway."""
 HTTP_BODY_BYTES = 32 << 20
 """Maximum size of a request body."""
 HTTP_BODY_SECONDS = 30.0
@@ -258,16 +279,17 @@ HTTP_HELD_BYTES = 1 << 30
 HTTP_STRANGERS = 32
 """Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
 HTTP_CALLERS = 10_000
-"""Callers whose rate a gateway remembers, where it has one."""
+"""Maximum number of clients whose request rates a gateway with a rate limit tracks."""
 HTTP_ROUTERS = 10_000
-"""Databases of which a gateway remembers which texts read."""
+"""Maximum number of databases whose routers a gateway caches. A router remembers which statements only read."""
 REQUESTS_END_SECONDS = 30
-"""Requests that a gateway has begun when it is to end have so long to be answered,"""
+"""Time that the requests in flight have to finish when a gateway stops."""
 DRAIN_SECONDS = 35.0
-"""and whoever ends it waits so long."""
+"""Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
 HTTP_GRAPHQL_BYTES = 64 << 10
+"""Maximum size of the body of a GraphQL request."""
 HTTP_COUNTED_TEXTS = 4096
-"""Texts of queries, each of one hour and database, of which is counted how often they ran."""
+"""Maximum number of entries in a gateway's query statistics. An entry covers one database, hour and statement."""
 HTTP_PAGE = 1000
 """Default page size when listing databases."""
 HTTP_PAGE_MOST = 10_000
@@ -301,9 +323,9 @@ TOKENS_SECONDS = 2.0
 
 # Routing
 ROUTING_NEAR_MS = 5.0
-"""Round trips that differ by less count as equally near."""
+"""Difference between round-trip times below which routing treats two replicas as equally near."""
 ROUND_TRIP_SAMPLES = 8
-"""Of the newest so many, at most PEER_SILENCE_SECONDS apart, the shortest counts."""
+"""Number of recent round trips whose minimum is a peer's latency. They are at most `PEER_SILENCE_SECONDS` apart."""
 ROUTING_LAG_MS = 5000.0
 """Replication lag above which a replica receives no queries."""
 
@@ -315,34 +337,35 @@ QUARANTINE_BYTES = 1 << 30
 QUARANTINE_FILES = 256
 """Maximum number of the corrupt journal files that a follower keeps for inspection."""
 JOURNAL_ZERO_BYTES = 256 << 10
-"""Written as zeros ahead of the journal's end: overwriting syncs in about half the time of filling new blocks."""
+"""Size of the zeros written ahead of the journal's end. An overwrite halves the fsync time of filling new blocks."""
 REJOIN_SECONDS = 5.0
-"""A follower that says for so long that it holds a database no more, which it should, joins it anew."""
+"""Time for which a member must report that it lacks a database's log before the primary has it join again."""
 FOLLOWER_GONE_SECONDS = 600.0
 """Time after which an unresponsive follower is replaced, if another follower is available."""
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
 FORMER_SECONDS = 600.0
-"""A follower whose log of a database no primary has written to for so long asks whether it is a member still."""
+"""Time without a primary's write to a log after which a follower asks the registry whether it is still a member."""
 FORMER_DATABASES = 16
-"""It asks for so many at once."""
+"""Maximum number of databases about which a follower asks in one request whether it is still a member."""
 REPLACING_SECONDS = 600.0
-"""Whoever asks for a follower to be replaced waits so long at most for its successor to have caught up."""
+"""Time that a request to replace a follower waits for the new follower to catch up."""
 HINT_SECONDS = 2.0
-"""A primary that no quorum of the followers that it was told of has promised anything for so long asks who is one."""
+"""Time without a quorum's promise after which a starting primary looks up the database's current members."""
 JOURNAL_INDEXED_SEGMENTS = 3
-"""A follower knows where each piece is in so many of its newest segments; of older ones it reads that again."""
+"""Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
 JOURNAL_DISCARD_SECONDS = 1.0
-"""A follower looks so often at most for segments that it needs no more."""
+"""Minimum interval at which a follower looks for journal files that it can delete."""
 JOURNAL_ROOM_SECONDS = 1.0
-"""A follower whose disk has no room looks again after this long."""
+"""Interval at which a follower with a full disk checks for free space."""
 FULL_RETRY_SECONDS = 1.0
-"""A primary or replica that has no room for what it must write tries again after this long."""
+"""Time after which a primary or replica retries a write that failed because its disk was full."""
 WAL_CHECKPOINT_BYTES = 4 << 20
+"""Size of the write-ahead log above which a checkpoint is due."""
 CHECKPOINT_WAIT_SECONDS = 0.05
-"""A replica's checkpoint waits this long for snapshots that need the WAL; nothing is published meanwhile."""
+"""Time that a replica's checkpoint waits for readers that need the WAL. No entry becomes visible meanwhile."""
 REPLICA_WAL_BYTES = 4 << 30
-"""A replica whose readers keep its WAL from starting anew up to this makes its copy anew."""
+"""Size of a replica's WAL at which it rebuilds its database file, because readers keep the WAL from restarting."""
 WAL_PAUSE_BYTES = 64 << 20
 """Size of the primary's write-ahead log above which writes pause for a checkpoint."""
 WAL_SNAPSHOT_BYTES = 1 << 30
@@ -350,6 +373,7 @@ WAL_SNAPSHOT_BYTES = 1 << 30
 DAMAGED_AGAIN_SECONDS = 3600.0
 """If a rebuilt database file is corrupt again within this time, raylite reports it instead of rebuilding it."""
 DIRECTORY_LOCK_SECONDS = 10.0
+"""Time that a process waits for its predecessor to release the lock on a directory."""
 
 # Cold storage
 PATTERN_SECONDS = 0.5
@@ -363,43 +387,47 @@ COLD_SEGMENT_BYTES = 16 << 20
 COLD_SEGMENT_SECONDS = 10.0
 """Time after which a committed write is uploaded to cold storage."""
 COLD_LACKED = 3
-"""So many attempts in a row find a part of the log nowhere before a copy of the database begins cold storage anew."""
+"""Number of consecutive uploads that find part of the log missing before a live snapshot restarts the archive."""
 COLD_COUNT_SECONDS = 1.0
-"""How much waits is counted so often."""
+"""Interval at which a primary recounts the log data that awaits upload."""
 COLD_BLOCK_BYTES = 256 << 10
-"""Pieces of a segment that are compressed together; one piece always may."""
+"""Size of the log chunks that are compressed together in a segment. A block can always hold one chunk."""
 COLD_CHUNK_BYTES = 4 << 20
-"""Pages of a snapshot that are one object."""
+"""Size of the pages of a snapshot that are stored as one object."""
 COLD_WAITING_BYTES = 1 << 30
 """Upload backlog above which a database refuses writes with `Overloaded`."""
 COLD_LOG_LEAST_BYTES = 16 << 20
-"""A shorter log gives no reason for a snapshot, however small the database is."""
+"""Size of the log since the last snapshot below which its size triggers no snapshot, however small the database is."""
 COLD_LOG_SEGMENTS = 4096
-"""A log of more segments gives a reason, however short it is: each is a request of a restore."""
+"""Number of log segments that triggers a snapshot, however small they are. A restore needs a request for each."""
 COLD_OBJECT_BYTES = 256 << 20
-"""No larger object is read whole."""
+"""Maximum size of an object that is read from cold storage into memory."""
 COLD_CALL_SECONDS = 60.0
-"""One call to the object store, its own retries included."""
+"""Timeout of one call to the object store, including the store client's own retries."""
 COLD_CONFLICT_ATTEMPTS = 5
 """Attempts of a put that conflicts with a concurrent request (HTTP 409)."""
 COLD_CONFLICT_SECONDS = 0.1
-"""The longest pause before the second attempt. It doubles for each further attempt."""
+"""Longest pause before the second attempt of a put that conflicts. It doubles for each further attempt."""
 COLD_HANGING_CALLS = 16
-"""Calls past their deadline that have not come back; with so many, no new one is made."""
+"""Number of timed-out calls to the object store that have not returned, at which new calls are refused."""
 COLD_READS_AHEAD = 4
+"""Number of objects that a restore downloads ahead."""
 COLD_RETRY_SECONDS = 1.0
+"""Pause before the first retry of failed work on cold storage."""
 COLD_LONGEST_RETRY_SECONDS = 60.0
+"""Longest pause between retries of failed work on cold storage."""
 COLD_NEAR_SECONDS = 5.0
-"""A copy that took no longer for what was uploaded meanwhile goes on from there with the stream."""
+"""Duration of a round of catching up from cold storage below which the rest of the log comes from replication."""
 COLD_CHECK_SECONDS = 5.0
 """A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
 CANCELLED_QUERIES = 1000
-"""So many that were cancelled last each process remembers, in case they come to run there."""
+"""Number of recently cancelled queries that a process remembers, in case they arrive there later."""
 LONG_QUERY_SECONDS = 1.0
 """Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
 TALLIED_TEXTS = 1000
+"""Maximum number of distinct statements for which a primary or replica keeps statistics."""
 TALLIED_CHARACTERS = 1000
-"""So many texts of SQL, cut to so many characters, each copy counts the runs of."""
+"""Length to which the SQL in query statistics is truncated."""
 METRICS_SECONDS = 5.0
 """Interval at which actors report metrics and log changes of state."""
 LOG_BYTES = 16 << 20
@@ -407,90 +435,98 @@ LOG_BYTES = 16 << 20
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 COLD_TRIM_SECONDS = 60.0
-"""Followers keep what was uploaded within this time, and at most within twice as much: copies that start need it."""
+"""Time for which followers keep entries after their upload, and at most twice that. Starting replicas need them."""
 COLD_RUN_SECONDS = 6 * 3600.0
-"""A snapshot or a fork that is not complete by then is given up."""
+"""Time after which an unfinished snapshot or fork is abandoned."""
 COLD_GRACE_SECONDS = 24 * 3600.0
-"""What nothing refers to stays this long: its manifest may be about to be written."""
+"""Time for which an unreferenced object stays in cold storage, because its manifest may be about to be written."""
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
 """Default retention of history for time travel. `raylite up --retention` changes it."""
 CLOCK_SECONDS = 1.0
-"""A primary dates its entries by another clock once that of most of its followers differs by more."""
+"""Difference from the clocks of most followers above which a primary timestamps its entries by their time."""
 RECOVERY_EPOCHS = 1 << 16
-"""A database that is rebuilt from cold storage alone goes on so far above every epoch that is known: as many may have
-been that nobody knows of."""
+"""Number of epochs that a database skips when it is rebuilt from cold storage alone.
+
+The lost log may have used them.
+"""
 SEED_SECONDS = 600.0
-"""A clone that was laid where a fork's primary looks first goes if none has taken it by then."""
+"""Time after which a database file that was cloned for a fork's primary is deleted if no primary has taken it."""
 RECOVERY_SECONDS = 3600.0
-"""A recovery waits so long for the catalogue, and for what cold storage holds of each database in it."""
+"""Time that a recovery waits for the catalogue, and for the recovery point of each database in it."""
 COLD_CLOCK_SECONDS = 3600.0
-"""The store's clock and ours may differ by this much; beyond it nothing is deleted."""
+"""Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
 COLD_LEFTOVER_SECONDS = 3600.0
-"""A file in the making that is older belongs to nobody any more."""
+"""Age at which an unfinished temporary file counts as abandoned."""
 COLD_FLUSH_SECONDS = 60.0
-"""Whoever wants everything to be in cold storage first waits no longer."""
+"""Time that a caller waits for a database to upload all its committed entries to cold storage."""
 COLD_KEEP_SECONDS = 60.0
-"""How often it is looked at most whether a snapshot is due,"""
+"""Minimum interval at which a primary checks whether a snapshot is due."""
 COLD_SWEEP_SECONDS = 3600.0
-"""and whether something is too old."""
+"""Interval at which a primary deletes expired history from cold storage."""
 COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
 
 # Connections
 FRAME_BYTES = (1 << 20) + CHUNK_BYTES + APPEND_BYTES + RESULT_BYTES
+"""Maximum size of one frame on a connection between processes."""
 HELLO_BYTES = 4096
-"""Longest frame before both sides have proven their key."""
+"""Maximum size of a frame before both sides of a connection are authenticated."""
 HELLO_SECONDS = 5.0
+"""Time that a new connection has to complete its handshake."""
 WAITING_HELLOS = 128
-"""Connections of one server whose hello is not complete; more are closed at once."""
+"""Maximum number of a server's connections that are still in the handshake. Further ones are closed at once."""
 CONNECTION_REQUESTS = 8192
-"""Requests of one side of a connection that wait for their reply."""
+"""Maximum number of requests in flight in one direction of a connection."""
 WRITE_BUFFER_BYTES = 1 << 20
-"""Above this, `drain` waits and replies are held back."""
+"""Size of a connection's write buffer above which `drain` waits and responses are held back."""
 OUTGOING_BYTES = FRAME_BYTES
-"""Above this, a connection takes no new request."""
+"""Size of a connection's unsent data above which it accepts no new request."""
 CLOSE_SECONDS = 1.0
-"""A closed connection may use this long to send what is in its buffer."""
+"""Time that a closed connection has to send the data in its buffer."""
 ASK_ANOTHER_SECONDS = 0.1
-"""Whoever looks for an actor asks again after this long, without giving up what was asked before."""
+"""Interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
 SPARE_PROCESS_SECONDS = 1.0
-"""The actors of a node ask Ray for a spare process so often at most."""
+"""Minimum interval at which the actors of a node ask Ray for a spare worker process."""
 OPENING_SECONDS = 1.0
-"""A query that reaches a primary just before it opens waits so long for that at most."""
+"""Time that a query waits for a primary that is about to open."""
 SILENT_SECONDS = 30
-"""A connection ends if the other machine's system has acknowledged nothing for so long."""
+"""Time without a TCP acknowledgement from the other machine after which a connection is closed."""
 CONNECT_SECONDS = 3.0
+"""Time to find an actor's network address, or to connect to it."""
 CALL_SECONDS = 10.0
+"""Default timeout of a control call to an actor."""
 STATUS_SECONDS = 5.0
+"""Time that an actor has to report its status or metrics."""
 FOUNDING_SECONDS = 300.0
-"""Whoever comes while another process starts the system waits so long for it."""
+"""Time that a process waits while another process bootstraps the system."""
 START_SECONDS = 60.0
-"""An actor process is up within this time, or something is wrong."""
+"""Time within which an actor is expected to be up."""
 PROCESS_START_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
 CATALOGUE_PART = 10_000
-"""So many databases the registry reads from its catalogue at once."""
+"""Number of databases that the registry reads from its catalogue in one query."""
 WATCH_SECONDS = 20.0
+"""Longest wait of a client's long poll for route changes."""
 
 # Hibernation
 HIBERNATE_SECONDS = 600.0
 """Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
 SLEEPERS_SECONDS = 60.0
-"""The registry asks followers so often whether they still hold the databases that are asleep,"""
+"""Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
 CHECKED_DATABASES = 10_000
-"""so many with each request."""
+"""Maximum number of databases that one audit request asks a follower about."""
 WOKEN_SECONDS = 5.0
-"""A database that was woken stays awake for so long at least."""
+"""Minimum time for which a database stays awake after a wake."""
 HEALING_SECONDS = 60.0
-"""One that was woken for a follower that lost it is watched for so long, to lay it to rest again once it is whole."""
+"""Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
 WOKEN_AT_ONCE = 4
 """Number of hibernating databases per node that are woken for a repair at a time."""
 SETTLE_SECONDS = 30.0
-"""A primary that is to end confirms and uploads the rest within this time, or goes on."""
+"""Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
 """Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
 SETTLED_SECONDS = 30.0
-"""One that has given its reign up for that, and is not ended, starts anew."""
+"""Time after which a primary that has quiesced and released its lease restarts, unless it has been stopped."""
 
 # Ray's head node
 HEAD_RECONNECT_SECONDS = 86_400
@@ -506,36 +542,39 @@ SHOWN_RESTART_SECONDS = 86_400.0
 
 # Supervision
 REPORTED_DATABASES = 1000
-"""Databases that one report of a follower names."""
+"""Maximum number of databases in one report of silent primaries that a follower sends."""
 DELETED_SECONDS = 30.0
-"""After that long nothing of a deleted database can be starting any more: followers are told of it once again."""
+"""Time after a deletion when no actor of the database can still be starting. Followers then drop it once more."""
 REPLACED_AT_ONCE = 16
+"""Maximum number of the silent primaries in one report that the registry checks or replaces at a time."""
 NODE_SECONDS = 20.0
-"""A node that does not say within this time what is on its disk is taken for absent."""
+"""Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
-"""Whoever waits for the registry for this long asks whether it lives;"""
+"""Time that a call waits for the registry before the caller checks whether the registry is alive."""
 REGISTRY_SECONDS = 2.0
-"""if it does not say so in this time, and no follower gives it a lease, it hangs or is cut off."""
+"""Time that an actor has to respond to a short check. A registry that misses it and has no lease may be hung."""
 SPARE_SECONDS = 60.0
-"""With fewer than five followers on live nodes for this long, new ones are started for new databases."""
+"""Time with fewer than five followers on live nodes after which more are started for new databases."""
 FINISHED_AT_ONCE = 16
-"""The registry waits for the followers of so many databases at once whose actors it is to start."""
+"""Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 LOOK_SECONDS = 3.0
-"""The registry looks this often for nodes that have come, and whether the routing actor has the table."""
+"""Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""
 HEALTH_SECONDS = 2.0
-"""The routing actor asks all copies how they are about this often,"""
+"""Approximate interval at which the routing actor polls each primary and replica."""
 HEALTH_PAUSE_SECONDS = 0.02
-"""but pauses this long for each, so that many databases cost no more than few."""
+"""Pause that the routing actor adds for each polled actor, so that many databases cause no more load than few."""
 HEALTH_ASKED_AT_ONCE = 16
-"""Databases whose copies are asked at the same time: silent ones must not hold up the others."""
+"""Number of databases that the routing actor polls at a time, so that silent ones do not delay the others."""
 HEALTH_SAMPLES = 32
+"""Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
 HEALTH_SILENCES = 3
-"""A replica that was silent so many times in a row is reported to the registry."""
+"""Number of consecutive polls without a response after which a replica is reported to the registry."""
 
 # Draining
 DRAIN_CHECK_SECONDS = 1.0
 """Interval at which the registry checks for Ray's drain notices, and for the progress of a drain."""
 DRAINED_CHECK_SECONDS = 10.0
+"""Interval at which the registry verifies that the drained nodes still run none of raylite's actors."""
 DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
 DRAIN_PREFETCH_SECONDS = 3600.0
@@ -544,9 +583,15 @@ DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 
 FAN_OUT_DATABASES = 16
-"""The default number of databases in progress. It hides the round trips and leaves capacity for other clients."""
+"""Default number of databases that a fan-out works on at a time.
+
+It hides round trips and leaves capacity for others.
+"""
 FAN_OUT_MAX_DATABASES = 256
-"""Each database in progress must be awake, so this stays well below the default capacity of a host."""
+"""Maximum number of databases that a fan-out works on at a time.
+
+Each must be awake, so this is below a host's capacity.
+"""
 
 assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS

@@ -1,7 +1,7 @@
-"""Which names databases and regions may have.
+"""Validates the names of databases and regions.
 
-Both become parts of actor names, directories and command lines, so they hold nothing that any of these reads as
-syntax. Names of databases that begin with `_` are the system's own, as `_registry` is.
+Both become parts of actor names, paths and command lines, so they must not contain anything that these treat as syntax.
+Database names that begin with `_`, such as `_registry`, are reserved for raylite.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ _REGION = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
 
 def database_name(text: str) -> str:
-    """`text`, if a user's database may have that name; else raises `InvalidName`."""
+    """Return `text` if it is a valid name for a user's database. Otherwise raise `InvalidName`."""
     if rule := broken_rule(text):
         raise InvalidName(text[:80], rule)
     return text
 
 
 def region_name(text: str) -> str:
-    """`text`, if a region may have that name, which is the rule of Ray's node labels; else raises `InvalidName`."""
+    """Return `text` if it is a valid region name by the rule for Ray's node labels. Otherwise raise `InvalidName`."""
     if not 0 < len(text) <= REGION_CHARACTERS:
         raise InvalidName(text[:80], f"a region name must have 1 to {REGION_CHARACTERS} characters")
     if _REGION.fullmatch(text) is None:

@@ -89,9 +89,9 @@ class Watch(msgspec.Struct, frozen=True, array_like=True):
     """Makes a read a long poll, which waits for its result to change. Without statements it waits for any commit.
 
     Attributes:
-        after: `Answer.seen` of the previous poll. The read runs once the copy is past it, or at once if it is "".
+        after: `Answer.seen` of the previous poll. The read runs once the server is past it, or at once if it is "".
         digest: The digest of the results that the client has, or empty.
-        wait_seconds: The time after which the copy responds without results.
+        wait_seconds: The time after which the primary or replica responds without results.
         run_seconds: The time limit of each run of the read.
     """
 
@@ -146,11 +146,17 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
-    """What one statement did.
+    """The statistics of one executed statement.
 
-    duration_ms: SQLite's time; changes: rows that this statement changed; last_row_id: of the last INSERT;
-    size_after: database size in bytes; rows_read, rows_written: estimates (docs/reference/python.md), None if unknown;
-    own_changes: those of `changes` that are not of triggers and foreign key actions.
+    Attributes:
+        duration_ms: The time that SQLite took.
+        changes: The number of rows that the statement changed.
+        last_row_id: The rowid of the last INSERT.
+        changed_db: Whether the statement changed the database.
+        size_after: The size of the database in bytes.
+        rows_read: An estimate of the rows read (docs/reference/python.md), or None if it is unknown.
+        rows_written: An estimate of the rows written, or None if it is unknown.
+        own_changes: The part of `changes` that triggers and foreign key actions did not cause.
     """
 
     duration_ms: float
@@ -164,7 +170,7 @@ class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
-    """The rows of one statement. columns: names in order; each row as long as columns."""
+    """The result of one statement. Each row has one value for each name in `columns`."""
 
     columns: tuple[str, ...]
     rows: list[tuple[Value, ...]]
@@ -192,7 +198,10 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """An error on the wire: its class in `policies.errors` and its fields. bookmark: as in `Answer`, or ""."""
+    """An error on the wire, given by the name of its class in `policies.errors` and by its fields.
+
+    `bookmark` has the same meaning as in `Answer`, or is "".
+    """
 
     error: str
     fields: tuple[str | int | float, ...]

@@ -1,18 +1,18 @@
-"""How many requests a caller may make."""
+"""Limits the request rate of each client."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 
 BURST_SECONDS = 1.0
-"""A caller that was silent may make as many at once as it may make in this time."""
+"""An idle client may send a burst of as many requests as its rate allows in this time."""
 
 _ROUNDING_SECONDS = 1e-6
-"""Sums of large and small numbers are off by less than this."""
+"""A bound on the floating-point error of adding a short interval to a large clock value."""
 
 
 class Rates:
-    """`rate` requests a second for each caller; of no more than `most` callers is kept what they have used up."""
+    """Allows each client `rate` requests per second. It tracks only the `max_clients` most recent clients."""
 
     def __init__(self, rate: float, most: int) -> None:
         self._interval, self._most = 1 / rate, most
@@ -20,7 +20,7 @@ class Rates:
         self._used_until: OrderedDict[str, float] = OrderedDict()
 
     def wait(self, caller: str, now: float) -> float:
-        """Seconds until this caller may make a request, 0.0 if that counts as made now."""
+        """Admit a request and return 0.0, or return the seconds that the client must wait."""
         until = max(now, self._used_until.pop(caller, now))
         wait = until + self._interval - now - self._ahead
         wait = wait if wait > _ROUNDING_SECONDS else 0.0

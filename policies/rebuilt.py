@@ -1,4 +1,4 @@
-"""What is known of a database that was rebuilt from cold storage alone."""
+"""The records and reports of a recovery, which rebuilds databases from cold storage alone."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from raylite.policies.quorum import Member
 
 
 class Rebuilt(msgspec.Struct, frozen=True):
-    """Up to where a database was rebuilt: what was acknowledged behind `bookmark` is lost.
+    """A database's recovery point. Writes that were acknowledged after `bookmark` are lost.
 
-    bookmark: the newest whole entry that cold storage held, as text; time_us: in it; epochs: of the log up to it;
-    epoch: of the entry that goes on from there, above all that may have been; problem: why it cannot be rebuilt, in
-    words, "" if it can; former: followers whose logs of it count no more, in a system that goes on;
-    piece_version: of the entry that goes on from `bookmark`, which is computed again and must keep its digest.
+    Attributes:
+        bookmark: The newest complete log entry that cold storage held.
+        time_us: The timestamp of that entry.
+        epochs: The epochs of the log up to that entry.
+        epoch: The epoch of the entry that continues the log. It exceeds every epoch that may have been used.
+        problem: Why the database cannot be rebuilt, or "".
+        former: In a system that keeps running, the former members, whose logs of the database no longer count.
+        piece_version: The chunk format of the entry that continues the log. That entry is computed again when it is
+            needed, and must keep its digest.
     """
 
     bookmark: str
@@ -26,7 +31,7 @@ class Rebuilt(msgspec.Struct, frozen=True):
 
 
 class RebuiltDatabase(msgspec.Struct, frozen=True):
-    """One line of what a recovery says."""
+    """One database in the report of a recovery, with its recovery point."""
 
     name: str
     database_id: str
@@ -34,9 +39,11 @@ class RebuiltDatabase(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """What a recovery says: the catalogue first, then its databases by name.
+    """The report of a recovery.
 
-    known: the ids of all of these, and of the deleted ones that the catalogue still notes.
+    Attributes:
+        databases: The rebuilt databases: first the catalogue, and then the others by name.
+        known: The ids of the catalogue, of its databases, and of the deleted databases that it still lists.
     """
 
     databases: tuple[RebuiltDatabase, ...]

@@ -1,8 +1,8 @@
-"""Where regions are, how far apart, and how long a message takes between them.
+"""The coordinates of regions, and the distances and typical round-trip times between them.
 
-Built in are the location hints of Cloudflare D1, each at one city that stands for it. A system can add regions of
-its own with coordinates. Any other node label works as a region too, but has no distance to another one: such a
-region is ranked by measured time alone.
+The built-in regions are the location hints of Cloudflare D1, each represented by one city. A system can add regions
+with their own coordinates. Any other node label also works as a region, but has no distance to other regions, so it is
+ranked only by measured round trips.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raylite.policies.names import region_name
 Coordinates = tuple[float, float]
 """Latitude and longitude in degrees, north and east positive."""
 Given = str | Iterable[str] | Mapping[str, Coordinates]
-"""Regions as a user gives them: names (as text with commas between them), or names with coordinates."""
+"""Regions as a user specifies them: a comma-separated string, an iterable of names, or names with coordinates."""
 
 BUILT_IN: Mapping[str, Coordinates] = {
     "wnam": (37.34, -121.89),  # San Jose
@@ -35,8 +35,8 @@ BUILT_IN: Mapping[str, Coordinates] = {
 DEFAULT = ("enam", "weur", "apac")
 """The virtual regions of an embedded system that names none."""
 
-# Round trips in ms between the cities above, rounded to ten: what cables give rather than what light needs.
-# They are there to make `--wan` realistic; nothing that matters for safety reads them.
+# Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.
+# They make `--wan` realistic, and no safety property depends on them.
 _NAMES: tuple[str, ...] = ("wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me")
 _TRIANGLE: tuple[tuple[int, ...], ...] = (
     (),
@@ -58,11 +58,11 @@ _MATRIX: Mapping[frozenset[str], float] = {
 EARTH_RADIUS_KM = 6371.0
 HOP_MS = 2.0
 MS_PER_KM = 0.0145
-"""Light in glass needs 0.01 ms a km there and back; cables take 1.45 times the straight way."""
+"""Round-trip time per kilometre. Light in fibre needs 0.01 ms, and cables are 1.45 times the direct distance."""
 
 
 def great_circle_km(a: Coordinates, b: Coordinates) -> float:
-    """Kilometres between two places along the surface (haversine formula)."""
+    """Return the distance between two points along the Earth's surface, by the haversine formula."""
     lat_a, lon_a, lat_b, lon_b = map(math.radians, (*a, *b))
     half = (
         math.sin((lat_b - lat_a) / 2) ** 2
@@ -72,25 +72,25 @@ def great_circle_km(a: Coordinates, b: Coordinates) -> float:
 
 
 class Regions(msgspec.Struct, frozen=True):
-    """The regions of one system that have a place. own: its own ones, which may also move a built-in one."""
+    """The coordinates of one system's regions. `own` holds the custom regions, which may override built-in ones."""
 
     own: Mapping[str, Coordinates] = {}
 
     def place(self, region: str) -> Coordinates | None:
-        """Coordinates of a region; None for a label without any."""
+        """Return a region's coordinates, or None if it has none."""
         return self.own.get(region) or BUILT_IN.get(region)
 
     def distance_km(self, a: str, b: str) -> float | None:
-        """Great-circle distance; 0 from a region to itself; None if one of two labels has no place."""
+        """Return the great-circle distance between regions: 0 if they are equal, or None if one has no coordinates."""
         if a == b:
             return 0.0
         place_a, place_b = self.place(a), self.place(b)
         return great_circle_km(place_a, place_b) if place_a and place_b else None
 
     def round_trip_ms(self, a: str, b: str) -> float | None:
-        """Milliseconds there and back over a usual network; None if one of two labels has no place.
+        """Return the typical round-trip time between regions: 0 if they are equal, or None if one has no coordinates.
 
-        Between two built-in regions from a table, else `HOP_MS + MS_PER_KM * distance`. 0 within a region.
+        A table has the times between built-in regions. For others, the time is `HOP_MS + MS_PER_KM * distance`.
         """
         typical = _MATRIX.get(frozenset((a, b)))
         if typical is not None and a not in self.own and b not in self.own:
@@ -99,15 +99,15 @@ class Regions(msgspec.Struct, frozen=True):
         return HOP_MS + MS_PER_KM * distance if distance else distance
 
     def nearest(self, region: str, among: Iterable[str]) -> str | None:
-        """The one of `among` that is nearest to `region` by distance; None if none has one."""
+        """Return the region of `among` that is nearest to `region`, or None if no distance is known."""
         known = [(distance, one) for one in among if (distance := self.distance_km(region, one)) is not None]
         return min(known)[1] if known else None
 
 
 def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
-    """What a user gave as regions: their names in order, each once, and the places of those with coordinates.
+    """Parse a user's regions. Return their names in order and without duplicates, and the given coordinates.
 
-    Raises `InvalidName` for a name that no region may have, no name at all, or coordinates that are not on Earth.
+    Raises `InvalidName` for an invalid name, an empty list, or coordinates that are out of range.
     """
     listed = regions.split(",") if isinstance(regions, str) else regions
     names = tuple(dict.fromkeys(region_name(name.strip()) for name in listed))

@@ -37,10 +37,10 @@ class RouteChanges(msgspec.Struct, frozen=True):
 
 
 def copies_of(route: RouteEntry) -> tuple[Placement, ...]:
-    """Return the replicas and then the primary."""
+    """Return a route's replicas, followed by its primary."""
     return (*route.replicas, route.primary)
 
 
 def assumed_health(route: RouteEntry, copy: Placement) -> Health:
-    """Return the health of a copy without a report. A hosted replica gets no reads until it is known to serve."""
+    """Return the health to assume for an actor that has no report. A hosted replica gets no reads until it serves."""
     return _NOT_SERVING if copy.host and copy != route.primary else _ALIVE

@@ -1,4 +1,4 @@
-"""Which copy of a database a session should ask first."""
+"""Routing policies, which choose the replica or primary that a session's read goes to first."""
 
 from __future__ import annotations
 
@@ -12,10 +12,15 @@ from raylite.policies.regions import Regions
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """A copy that could answer, as its caller knows it.
+    """A primary or replica that could serve a read, as the client sees it.
 
-    actor: its actor's name; round_trip_ms: shortest that the caller measured of late, None before any; lag_ms: how
-    old its data is, None if unknown; primary: whether it is the primary.
+    Attributes:
+        actor: The actor's name.
+        region: The region in which the actor runs.
+        round_trip_ms: The shortest round trip that the client has measured recently, or None before the first.
+        lag_ms: The age of the actor's data, or None if it is unknown.
+        alive: Whether the actor is believed to respond.
+        primary: Whether the actor is the primary.
     """
 
     actor: str
@@ -27,21 +32,23 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class RoutingPolicy(Protocol):
-    """Ranks copies. A driver may hand in its own: it travels by cloudpickle and runs in every router."""
+    """The interface for ranking candidates. A custom policy is pickled with cloudpickle, and runs in every client."""
 
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Some or all of the candidates, best first. A router asks the next one when one does not answer."""
+        """Return some or all of the candidates, best first. The client tries the next if one does not respond."""
         ...
 
 
 class Nearest:
-    """The nearest copy first: by measured round trip, by what its region's place suggests before there is any.
+    """The default routing policy, which ranks candidates by round-trip time.
 
-    Times that differ by less than `near_ms` count as equal; then a replica goes before the primary, the smaller
-    distance between regions decides, and then the time. So noise moves no session to another region, and the
-    primary is spared where a replica is as near. A region without a place that was not measured comes behind all
-    others. Dead replicas and those more than `lag_ms` behind are left out; the primary never is: it is the last
-    resort, dead or not, as it may have come back.
+    Until a round trip has been measured, it is estimated from the regions' coordinates. Times that differ by less than
+    `near_ms` count as equal. Among equals, a replica precedes the primary, and then the distance between the regions
+    and the time decide. Noise therefore moves no session to another region, and the primary is spared if a replica is
+    as near.
+
+    A candidate with neither a measurement nor coordinates comes last. Replicas that are dead or lag by more than
+    `lag_ms` are left out. The primary is always the last resort, because it may be back even if it seems dead.
     """
 
     def __init__(
@@ -51,7 +58,7 @@ class Nearest:
         self.near_ms, self.lag_ms = near_ms, lag_ms
 
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """The usable candidates, nearest first; a primary that seems dead behind them."""
+        """Return the usable candidates, nearest first, followed by the primary if it seems dead."""
         usable = [one for one in candidates if self.usable(one)]
         groups = self._groups(caller_region, usable)
         ranked = [
@@ -60,19 +67,19 @@ class Nearest:
         return ranked + [one for one in candidates if one.primary and not one.alive]
 
     def usable(self, candidate: Candidate) -> bool:
-        """Whether to ask it at all."""
+        """Return whether a candidate is alive, and is either the primary or not known to lag by more than `lag_ms`."""
         fresh = candidate.primary or candidate.lag_ms is None or candidate.lag_ms <= self.lag_ms
         return candidate.alive and fresh
 
     def time_ms(self, caller_region: str, candidate: Candidate) -> float:
-        """The round trip as measured, else as its region's place suggests, else infinite."""
+        """Return the measured round-trip time, or else an estimate from the regions' coordinates, or else infinity."""
         if candidate.round_trip_ms is not None:
             return candidate.round_trip_ms
         guess = self.regions.round_trip_ms(caller_region, candidate.region)
         return float("inf") if guess is None else guess
 
     def _groups(self, caller_region: str, candidates: Iterable[Candidate]) -> list[list[Candidate]]:
-        """Candidates by time, cut into groups that span at most `near_ms`."""
+        """Sort the candidates by round-trip time, and split them into groups that each span at most `near_ms`."""
         groups: list[list[Candidate]] = []
         first_ms = float("-inf")
         for one in sorted(candidates, key=lambda c: self.time_ms(caller_region, c)):

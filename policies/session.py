@@ -1,7 +1,7 @@
-"""What a session has seen, and so what its next query must see.
+"""Tracks the newest bookmark that a session has seen, which its next query must also see.
 
-The guarantee is sequential consistency: the bookmark only rises, every query carries it, and whoever answers
-has seen at least that much. Without a session every query goes to the primary.
+This gives sequential consistency: the bookmark only advances, every query carries it, and the primary or replica that
+responds has reached it. Without a session, every query goes to the primary.
 """
 
 from __future__ import annotations
@@ -17,10 +17,13 @@ ALWAYS_PRIMARY = "always-primary"
 
 
 class SessionState(msgspec.Struct, frozen=True):
-    """One session between two queries.
+    """The state of a session between two queries.
 
-    bookmark: the highest seen, None before any; text: its own, "" for none; needs_primary: the next query is answered
-    by the primary only; stays: so is every later one.
+    Attributes:
+        bookmark: The newest bookmark that the session has seen, or None.
+        text: The text form of `bookmark`, or "".
+        needs_primary: Whether only the primary may serve the next query.
+        always_primary: Whether only the primary may serve any query.
     """
 
     bookmark: Bookmark | None = None
@@ -29,9 +32,9 @@ class SessionState(msgspec.Struct, frozen=True):
     stays: bool = False
 
     def advance(self, text: str) -> SessionState:
-        """The session after an answer or an error that came with this bookmark ("": with none, nothing changes).
+        """Return the state after a response or error with this bookmark. An empty bookmark changes nothing.
 
-        Raises `BookmarkError`, for a malformed bookmark or one of another database.
+        Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """
         if not text or (text == self.text and self.needs_primary == self.stays):
             return self
@@ -45,9 +48,10 @@ class SessionState(msgspec.Struct, frozen=True):
         return SessionState(seen, text, self.stays, self.stays)
 
     def see(self, text: str) -> SessionState:
-        """The session, whose next query must see this bookmark, too; who answers is as before. Raises as `advance`.
+        """Return a state whose next query must also see this bookmark. `needs_primary` stays. Raises as `advance`.
 
-        FIRST_PRIMARY: what nobody can say of whether it took effect. Only the primary knows, so it answers next.
+        Pass `FIRST_PRIMARY` after a write whose outcome is unknown. Only the primary knows that outcome, so it then
+        serves the next query.
         """
         if text == FIRST_PRIMARY:
             return msgspec.structs.replace(self, needs_primary=True)
@@ -55,13 +59,14 @@ class SessionState(msgspec.Struct, frozen=True):
 
 
 PRIMARY_ONLY = SessionState(needs_primary=True, stays=True)
-"""The state of whoever has no session."""
+"""The state for queries without a session, which all go to the primary."""
 
 
 def begin(constraint: str = FIRST_UNCONSTRAINED) -> SessionState:
-    """A new session: "first-unconstrained", "first-primary", "always-primary", or the bookmark that it must see first.
+    """Return the state of a new session.
 
-    Raises `BookmarkError` for anything else.
+    `constraint` is "first-unconstrained", "first-primary", "always-primary", or a bookmark that the first query must
+    see. Anything else raises `BookmarkError`.
     """
     if constraint == FIRST_UNCONSTRAINED:
         return SessionState()

@@ -11,7 +11,7 @@ from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.system import database_of
 
 BLOCKED: Final = "blocked"
-"""The state of a primary that does not open because its followers lack a confirmed entry."""
+"""The state of a primary that does not open because its followers lack a committed entry."""
 
 
 class Work(msgspec.Struct):
@@ -40,7 +40,7 @@ class Work(msgspec.Struct):
 
 
 class Tally(msgspec.Struct):
-    """What all runs of one text came to. ms: SQLite's time; returned: rows."""
+    """Totals over all runs of one statement. `ms` is the time in SQLite, and `returned` counts result rows."""
 
     runs: int = 0
     ms: float = 0.0
@@ -51,7 +51,7 @@ class Tally(msgspec.Struct):
 
 
 class UnderWay(msgspec.Struct, frozen=True):
-    """A query that an actor has been asked and has not answered. number: see `Query`; seconds: since it came."""
+    """A query that an actor has received and not yet answered. `number` is `Query.number`, and `seconds` is its age."""
 
     number: int
     actor: str
@@ -136,13 +136,17 @@ def with_current_lag(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]
 
 
 class Overview(msgspec.Struct, frozen=True):
-    """What a system is made of.
+    """The registry's summary of a system: its actors, its fault tolerance and its drains.
 
-    actors: names of all that should live; tolerated_nodes: how many nodes may be lost, whichever they are, without
-    losing an acknowledged write or the quorum of any database; asleep: databases that have no actors now. What
-    followers hold of those is taken from the catalogue. crowded: whether some database's followers share a node though
-    others could take their places on nodes that have fewer, see `Registry.crowded`. hosted: awake databases whose
-    primaries are guests; `actors` names their hosts instead of them. drains: the nodes that raylite is leaving.
+    Attributes:
+        actors: The names of all actors that should run. A host stands for its guests.
+        tolerated_nodes: The number of arbitrary nodes that can be lost without losing an acknowledged write or any
+            database's quorum.
+        asleep: The number of hibernating databases. Their members are taken from the catalogue.
+        crowded: Whether some database's followers share a node although less used nodes could replace them. See
+            `Registry.crowded`.
+        hosted: The number of awake databases whose primaries are guests.
+        drains: The nodes that raylite is leaving.
     """
 
     actors: tuple[str, ...]
@@ -154,10 +158,12 @@ class Overview(msgspec.Struct, frozen=True):
 
 
 class CopyCheck(msgspec.Struct, frozen=True):
-    """One copy of a database, read whole in one snapshot.
+    """The result of reading the whole database file of a primary or replica in one snapshot.
 
-    bookmark: text of the entry that it is at; digest: of all its pages, hexadecimal; problems: what SQLite's
-    integrity check finds, none if it is whole.
+    Attributes:
+        bookmark: The position of the snapshot.
+        digest: A hexadecimal hash of all pages.
+        problems: The findings of SQLite's integrity check. The tuple is empty if the file is intact.
     """
 
     actor: str

@@ -1,4 +1,4 @@
-"""What every process of one raylite system is told at its start."""
+"""The settings, records and names that the processes of one raylite system receive at their start."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ class Node(msgspec.Struct, frozen=True):
 
     @property
     def suitability(self) -> Suitability:
-        """The label overrides the kind of machine. The head's GPU does not count, because the head runs anyway."""
+        """How well the node suits raylite. The storage label overrides the kind of machine.
+
+        A GPU on the head does not count, because the head runs anyway.
+        """
         if self.draining:
             return Suitability.DRAINING
         if self.storage is not None:
@@ -101,11 +104,13 @@ class NodeGoal(msgspec.Struct, frozen=True):
 
 
 class SystemRecord(msgspec.Struct, frozen=True):
-    """Written when a system is founded. Only `version`, the format of the data directory, ever changes.
+    """The record that is written when a system is bootstrapped. Only `version` ever changes.
 
-    secret: of a cluster that has no Ray token, 64 hex digits.
-    predecessor, rebuilt: of a system that was rebuilt from the cold storage of another one: which one, and up to where
-    the registry's database was; "" and None of any other.
+    Attributes:
+        version: The format of the data directory.
+        secret: 64 hex digits that authenticate connections in a cluster without a Ray token.
+        predecessor: The system from whose cold storage this one was rebuilt, or "".
+        rebuilt: The catalogue's recovery point in a rebuilt system, or None.
     """
 
     version: int
@@ -120,14 +125,17 @@ class SystemRecord(msgspec.Struct, frozen=True):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """How the processes of a system run.
+    """The settings that all processes of a system share.
 
-    data_dir: absolute, the same on every node but those that say otherwise (`RAYLITE_DATA`); regions: the places of
-    its own regions; wan: whether messages between regions are delayed by realistic round trips; key: of the stream's
-    HMAC; virtual: names of regions that share one node; empty: the nodes' labels are the regions; cold: where cold
-    storage is, a folder or a URL, "" if there is none; hibernate_seconds: a database that nobody has asked for so long
-    has no processes until somebody does, 0.0: it keeps them; retention_seconds: for so long every state can be
-    restored, and a deleted database brought back.
+    Attributes:
+        data_dir: The absolute path of the data directory, on every node that does not set `RAYLITE_DATA`.
+        key: The HMAC key that authenticates connections.
+        regions: The coordinates of the system's custom regions.
+        wan: Whether messages between regions are delayed by realistic round trips.
+        virtual: The names of regions that share one node. If empty, the nodes' labels are the regions.
+        cold: The directory or URL of cold storage, or "" if there is none.
+        hibernate_seconds: The idle time after which a database hibernates, or 0.0 to keep its actors running.
+        retention_seconds: The time for which every past state can be restored, and a deleted database recovered.
     """
 
     system_id: str
@@ -146,7 +154,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def checked_hibernation(seconds: float) -> float:
-    """`Settings.hibernate_seconds` as a user gives it: zero, or at least a second. Raises `ParameterError`."""
+    """Validate and return a user's idle time for hibernation: 0, or at least a second. Raises `ParameterError`."""
     if seconds == 0 or 1 <= seconds < float("inf"):
         return seconds
     raise ParameterError(
@@ -156,7 +164,10 @@ def checked_hibernation(seconds: float) -> float:
 
 
 def checked_retention(days: float) -> float:
-    """`Settings.retention_seconds` of the days that a user gives, 0 for those of before. Raises `ParameterError`."""
+    """Validate a user's retention in days, and return it in seconds. 0 keeps the earlier one.
+
+    Raises `ParameterError`.
+    """
     least, most = limits.COLD_GRACE_SECONDS / _DAY, 36_500
     if days == 0 or least <= days <= most:
         return days * _DAY
@@ -209,32 +220,32 @@ class ReplicaConfig(msgspec.Struct, frozen=True):
 
 
 def follower_name(index: int) -> str:
-    """The actor name of a durability follower."""
+    """Return the actor name of a durability follower."""
     return f"follower:{index}"
 
 
 def follower_number(name: str) -> int:
-    """The number in a durability follower's actor name."""
+    """Return the number in a durability follower's actor name."""
     return int(name.rpartition(":")[2])
 
 
 def copy_directory(database_id: str, role: str) -> str:
-    """Where a primary or replica keeps its files, within its node's data directory."""
+    """Return the directory of a primary or replica, relative to its node's data directory."""
     return f"databases/{database_id}/{role}"
 
 
 def primary_name(database: str) -> str:
-    """The actor name of a database's primary."""
+    """Return the actor name of a database's primary."""
     return f"primary:{database}"
 
 
 def database_of(actor: str) -> str:
-    """The database whose primary or replica has this name; the registry is its own."""
+    """Return the database name in the actor name of a primary or replica. The registry's name is returned unchanged."""
     return actor.split(":")[1] if ":" in actor else actor
 
 
 def replica_name(database: str, region: str) -> str:
-    """The actor name of a database's replica in one region."""
+    """Return the actor name of a database's replica in one region."""
     return f"replica:{database}:{region}"
 
 

@@ -1,7 +1,7 @@
-"""Tokens of the HTTP API: who may do what with which database. Only a digest of a token is ever stored.
+"""The tokens of the HTTP API, which grant a scope of access to one or all databases. Only their digests are stored.
 
-A token's text is `raylite_`, its id (16 hex digits), `_` and its secret (64 hex digits). The secret is random, so one
-SHA-256 of it is as good as any slower hash.
+A token's text is `raylite_`, its id (16 hex digits), `_` and its secret (64 hex digits). The secret is random, so a
+single SHA-256 is as safe as a slow hash.
 """
 
 from __future__ import annotations
@@ -50,10 +50,14 @@ class Scope(enum.StrEnum):
 
 
 class Token(msgspec.Struct, frozen=True):
-    """One token as it is stored.
+    """An API token as the catalogue stores it.
 
-    name: of its holder, unique; digest: of its secret; database_id: of the only database that it is for, "" for all;
-    created_us, expires_us: wall clock, microseconds since 1970, 0 for never.
+    Attributes:
+        name: The unique name of the token's owner.
+        digest: The SHA-256 of the secret.
+        database_id: The only database for which the token is valid, or "" for all.
+        created_us: The time of creation, as Unix time in microseconds.
+        expires_us: The time of expiry, as Unix time in microseconds, or 0 for never.
     """
 
     token_id: str
@@ -65,29 +69,29 @@ class Token(msgspec.Struct, frozen=True):
     expires_us: int = 0
 
     def proves(self, secret: str, now_us: int) -> bool:
-        """Whether the secret is this token's, which has not expired; takes as long for any secret of that length."""
+        """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
         same = hmac.compare_digest(self.digest, digest_of(secret))
         return same and not 0 < self.expires_us <= now_us
 
 
 def text_of(token_id: str, secret: str) -> str:
-    """What its holder sends."""
+    """Return the text that a client sends as its bearer token."""
     return f"raylite_{token_id}_{secret}"
 
 
 def parts_of(text: str) -> tuple[str, str] | None:
-    """Id and secret of what a caller sent, None if it is no token's text."""
+    """Return the id and the secret in a bearer token, or None if the text is malformed."""
     found = _TEXT.fullmatch(text)
     return None if found is None else (found[1], found[2])
 
 
 def digest_of(secret: str) -> bytes:
-    """What is stored of a secret."""
+    """Return the SHA-256 of a token's secret, which is stored instead of the secret."""
     return hashlib.sha256(secret.encode()).digest()
 
 
 def token_name(text: str) -> str:
-    """`text`, if a token may have that name; else raises `ParameterError`."""
+    """Return `text` if it is a valid token name. Otherwise raise `ParameterError`."""
     if _NAME.fullmatch(text) is None:
         raise ParameterError(
             f"{text[:80]!r} is not a valid token name",

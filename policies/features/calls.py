@@ -49,7 +49,7 @@ class Call(Query, frozen=True):
 
 
 def label(function: str) -> str:
-    """Return the text of a call's statement."""
+    """Return the pseudo-SQL that names a call's function in statistics and traces."""
     return _LABEL + function
 
 

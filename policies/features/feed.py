@@ -94,11 +94,11 @@ class GapEntry(msgspec.Struct, array_like=True, tag=3):
 
 
 Entry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
-"""A record is a MessagePack array of these."""
+"""One item of a change feed record, which is a MessagePack array of such items."""
 
 
 class Cursor(msgspec.Struct, frozen=True):
-    """A place in the feed. Within one history, a later cursor's text sorts after an earlier one's.
+    """A position in the change feed. Within one history, a later cursor's text sorts after an earlier one's.
 
     Attributes:
         history: Identifies the database, as in its bookmarks.

@@ -1,8 +1,9 @@
-"""Whole databases on their way in or out: what a driver and a copy's actor say to each other.
+"""The messages with which a client exports or imports a whole database.
 
-Out: `OpenExport`, then `ReadExport` until all is read, then `CloseTransfer`. In: `OpenImport`, `WriteImport` until all
-is there, then `RunImport` and meanwhile `WatchImport`, then `CloseTransfer`. A transfer that nobody asks for a while
-is given up by the actor, and so are all of them when its process ends. Nothing is applied before `RunImport`.
+An export sends `OpenExport`, `ReadExport` until the file is read, and `CloseTransfer`. An import sends `OpenImport`,
+`WriteImport` until the file is complete, `RunImport` with concurrent `WatchImport` requests, and `CloseTransfer`.
+Nothing is applied before `RunImport`. The actor aborts a transfer that is idle for too long, and no transfer survives
+the actor's process.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ UNNAMED: Final = "the SQL file"
 
 
 class Kind(enum.StrEnum):
-    """What a file is. SQL: statements as UTF-8 text; SQLITE: a SQLite database; ROWS: see `table_load`."""
+    """The format of a transferred file: SQL as UTF-8 text, a SQLite database, or rows as described in `table_load`."""
 
     SQL = "sql"
     SQLITE = "sqlite"
@@ -32,7 +33,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class OpenExport(_Message, frozen=True):
-    """Take a snapshot that shows at least `bookmark` ("": any) and copy it within `seconds`; answer: `Opened`."""
+    """A request to copy a snapshot within `seconds`. The snapshot includes `bookmark`, if set. Response: `Opened`."""
 
     database: str
     bookmark: str
@@ -40,14 +41,17 @@ class OpenExport(_Message, frozen=True):
 
 
 class ReadExport(_Message, frozen=True):
-    """The bytes of the copy from `offset` on; answer: `Part`, after a while without bytes if there are none yet."""
+    """A request for an export's bytes from `offset` on.
+
+    Response: a `Part`, empty if no bytes are ready after a wait.
+    """
 
     transfer: str
     offset: int
 
 
 class OpenImport(_Message, frozen=True):
-    """Keep room for a file of `size` bytes; answer: `Opened`."""
+    """A request to reserve disk space for an uploaded file of `size` bytes. Response: `Opened`."""
 
     database: str
     kind: Kind
@@ -55,7 +59,7 @@ class OpenImport(_Message, frozen=True):
 
 
 class WriteImport(_Message, frozen=True):
-    """Bytes of the file at `offset`, in any order; no answer but that it was taken."""
+    """A part of an uploaded file at `offset`. Parts may arrive in any order. The response is empty."""
 
     transfer: str
     offset: int
@@ -63,9 +67,10 @@ class WriteImport(_Message, frozen=True):
 
 
 class RunImport(_Message, frozen=True):
-    """Apply the file, whose digest this is, within `seconds` in one transaction; answer: `Imported`.
+    """A request to apply the uploaded file with this digest in one transaction, within `seconds`.
 
-    Error messages call the file `name`. With `keeps_results`, the response has the results of the statements.
+    The response is `Imported`. With `keeps_results`, it has the results of the statements. Error messages call the file
+    `name`.
     """
 
     transfer: str
@@ -76,19 +81,19 @@ class RunImport(_Message, frozen=True):
 
 
 class WatchImport(_Message, frozen=True):
-    """How far the import is; answer: `Watched`."""
+    """A request for the progress of an import. Response: `Watched`."""
 
     transfer: str
 
 
 class CloseTransfer(_Message, frozen=True):
-    """Forget the transfer; one that runs is stopped unless it is about to be committed. No answer but that."""
+    """A request to end a transfer. A running import stops unless it is about to commit. The response is empty."""
 
     transfer: str
 
 
 class Opened(_Message, frozen=True):
-    """A transfer. size: of the file in bytes; bookmark: of an export's snapshot, exactly."""
+    """The id of a new transfer, with the file's size in bytes and the exact bookmark of an export's snapshot."""
 
     transfer: str
     size: int
@@ -96,7 +101,11 @@ class Opened(_Message, frozen=True):
 
 
 class Part(_Message, frozen=True):
-    """Bytes of an export. copied: bytes of the snapshot that are copied; digest: of the file, "" before it is whole."""
+    """A part of an exported file.
+
+    `copied` counts the bytes of the snapshot that the actor has copied so far. `digest` is the digest of the whole
+    file, or "" until the file is complete.
+    """
 
     data: bytes
     copied: int
@@ -104,16 +113,21 @@ class Part(_Message, frozen=True):
 
 
 class Watched(_Message, frozen=True):
-    """An import: bytes of its file that have been applied, though not committed."""
+    """The progress of an import. `done` counts the bytes of the file that are applied but not yet committed."""
 
     done: int
 
 
 class Imported(_Message, frozen=True):
-    """An import that was committed, and confirmed.
+    """The result of an import that a quorum has committed.
 
-    statements: how many ran; changes, rows_read: rows, `StatementMeta` says how exactly; these are 0 for a SQLite file;
-    last_row_id: of the row inserted last; size_after: of the database in bytes; results: see `RunImport`.
+    Attributes:
+        statements: The number of statements that ran. Like `changes` and `rows_read`, it is 0 for a SQLite file.
+        changes: The number of changed rows, as in `StatementMeta`.
+        rows_read: An estimate of the rows read, as in `StatementMeta`.
+        last_row_id: The rowid of the last inserted row.
+        size_after: The size of the database in bytes.
+        results: The statements' results, if `RunImport.keeps_results` was set.
     """
 
     bookmark: str

@@ -11,14 +11,14 @@ from raylite.policies import limits
 PREFIX: Final = "_raylite_vector_"
 """Begins the name of every table, index and trigger that belongs to a vector index."""
 NOT_INTERNAL: Final = f"name NOT GLOB '{PREFIX}*'"
-"""An SQL condition that leaves those objects out of a list."""
+"""An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a list."""
 REQUESTS: Final = f"{PREFIX}requests"
 CREATE_REQUESTS: Final = (
     f"CREATE TABLE IF NOT EXISTS {REQUESTS} (table_name TEXT COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
     "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
     "model BLOB, PRIMARY KEY (table_name, column_name))"
 )
-"""The only such table that clients write. Dumps contain this statement, so it must never change."""
+"""Creates the only table of the vector indexes that clients write. Dumps contain this SQL, so it must never change."""
 
 DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
 ELEMENT_BYTES: Final = 4
@@ -110,7 +110,7 @@ def is_vector_sql(value: str, dimensions: int) -> str:
 
 
 def describe_mismatch(kind: str, size: int, dimensions: int) -> str:
-    """Say why a value is not such a vector. `kind` and `size` are the results of SQL's `typeof` and `length`."""
+    """Return why a value is not a valid vector. `kind` and `size` are the results of SQL's `typeof` and `length`."""
     if kind != "blob":
         return f"has the type {kind}, but must be a blob of {dimensions} float32 values"
     if size == ELEMENT_BYTES * dimensions:

@@ -1,4 +1,4 @@
-"""The digest by which a client and a copy compare the results of a live query."""
+"""The digest by which a client and a primary or replica compare the results of a live query."""
 
 from __future__ import annotations
 

@@ -15,17 +15,17 @@ from raylite.policies.system import Node, Site, Suitability, follower_name
 
 
 def node_of(site: Site) -> tuple[str, ...]:
-    """The smallest failure domain: one machine."""
+    """Return a follower's node, which is the smallest failure domain."""
     return (site.node,)
 
 
 def zone_of(site: Site) -> tuple[str, ...]:
-    """The middle one. Two regions may use the same zone names."""
+    """Return a follower's zone as a failure domain. It includes the region, because zone names can repeat."""
     return (site.region, site.zone)
 
 
 def region_of(site: Site) -> tuple[str, ...]:
-    """The largest one."""
+    """Return a follower's region, which is the largest failure domain."""
     return (site.region,)
 
 
@@ -36,9 +36,9 @@ DOMAINS: tuple[Callable[[Site], tuple[str, ...]], ...] = (node_of, zone_of, regi
 def primary_region(
     hint: str | None, creator: str, with_nodes: Collection[str], regions: Regions
 ) -> str | None:
-    """The region that a primary should be in: the hint's, else the creator's, or the nearest one that has nodes.
+    """Return the region for a primary: the hint, or else the creator's region, or the nearest one that has nodes.
 
-    Soft: None means anywhere. Raises `InvalidName` for a hint that is no region at all.
+    The result is a preference, and None means any region. Raises `InvalidName` if the hint is not a known region.
     """
     if hint is not None and hint not in with_nodes and regions.place(hint) is None:
         known = ", ".join(sorted({*BUILT_IN, *regions.own, *with_nodes}))
@@ -59,11 +59,11 @@ def choose_followers(
     count: int = FOLLOWERS,
     beside: Sequence[Site] = (),
 ) -> tuple[str, ...]:
-    """Names of `count` followers, fewer if there are fewer: on as many nodes as can be, then zones, then regions.
+    """Choose up to `count` followers for a database, spread over nodes first, then zones, then regions.
 
-    Followers on spot, GPU, excluded or draining nodes are chosen only if there are too few others.
-    Equal choices go to the region nearest to `near`, then by a digest of both names, so that databases spread over
-    followers. The same arguments, in any order, give the same names. beside: those that are members already.
+    Followers on spot, GPU, excluded or draining nodes are chosen only if there are too few others. Ties go to the
+    region nearest to `near`, and then to a hash of the database id and the follower's name, which spreads databases
+    over followers. The result does not depend on the order of `sites`. `beside` holds the existing members.
     """
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
@@ -77,10 +77,11 @@ def choose_followers(
 def crowded(
     database_id: str, sites: Sequence[Site], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
-    """Members on nodes that have several of them, in whose place others would be on nodes that have fewer.
+    """Return the members that share a node, and that followers on less used nodes could replace.
 
-    Replaced in this order, each by whom `choose_followers` names, they leave no node with two more than another has.
-    sites: of all followers; while a member is not among them nobody is to move, for it is missed first.
+    If they are replaced in this order with the choices of `choose_followers`, no node has two members more than
+    another. `sites` holds all followers. If a member is not among them, nothing moves, because the missing member must
+    be replaced first.
     """
     found, stay = list[str](), [site for site in sites if site.follower in members]
     best = min((site.suitability for site in sites), default=Suitability.GOOD)
@@ -104,11 +105,16 @@ def crowded(
 def place_followers(
     nodes: Sequence[Node], homes: Mapping[int, str], first_new: int, least: int = FOLLOWERS
 ) -> tuple[Site, ...]:
-    """Where follower actors run: each that has a directory on its node, and a new one on every node that has none.
+    """Return where the follower actors run: existing ones on their nodes, and a new one on each node without any.
 
-    At least `least` in all, several on one node if there are fewer nodes; nodes beyond `FOLLOWER_NODES` get none.
-    The additional ones go to the most suitable nodes, and to the head last.
-    homes: the node, one of `nodes`, of each follower that has a directory; first_new: the number of the first new one.
+    At most `FOLLOWER_NODES` nodes get a follower. If there are fewer nodes than `least`, the additional followers share
+    the most suitable nodes, and the head comes last.
+
+    Args:
+        nodes: The nodes that may run followers.
+        homes: The node of each follower that already has a directory, by follower number. It is one of `nodes`.
+        first_new: The number of the first new follower.
+        least: The minimum number of followers.
     """
     if not nodes:
         return ()
@@ -127,10 +133,10 @@ def place_followers(
 def tolerated_losses(
     sites: Sequence[Site], domain: Callable[[Site], tuple[str, ...]] = node_of, members: int | None = None
 ) -> int:
-    """How many failure domains, of one kind and whichever, may be lost while a quorum stays.
+    """Return how many arbitrary failure domains of one kind can be lost while a quorum remains.
 
-    The worst case: the domains that hold most are lost first. members: how many there are of which `sites` are left,
-    all of them unless given.
+    This assumes the worst case, in which the domains with the most followers are lost first. `members` is the size of
+    the membership, if `sites` holds only the members that are left.
     """
     needed, left = majority(len(sites) if members is None else members), len(sites)
     for lost, (_, held) in enumerate(Counter(map(domain, sites)).most_common()):
@@ -141,9 +147,9 @@ def tolerated_losses(
 
 
 def tolerated_nodes(sites: Sequence[Site], members: int | None = None) -> int:
-    """How many nodes may be lost, whichever they are, without losing an acknowledged write or the quorum.
+    """Return how many arbitrary nodes can be lost without losing an acknowledged write or the quorum.
 
-    members: how many there are of which `sites` are left, all of them unless given.
+    `members` is the size of the membership, if `sites` holds only the members that are left.
     """
     return tolerated_losses(sites, node_of, members)
 
@@ -164,7 +170,7 @@ def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bo
 
 
 def _crowd(site: Site, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
-    """How many there are already in each of its failure domains, the smallest domain first."""
+    """Return how many chosen followers share the site's node, its zone and its region."""
     nodes, zones, places = (counts[domain(site)] for counts, domain in zip(used, DOMAINS, strict=True))
     return nodes, zones, places
 

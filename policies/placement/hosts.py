@@ -37,7 +37,7 @@ def dedicated_slots(config: Config, nodes: int) -> int:
 
 
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
-    """Return the least loaded host that has room, or "". A host on `node` comes first, since the files are there."""
+    """Return the least loaded host that is not full, or "". A host on `node` comes first, since the files are there."""
     with_room = [host for host in hosts if host.guests < host.capacity]
     best = min(
         with_room, key=lambda host: (bool(node) and host.node != node, host.guests, host.name), default=None
@@ -53,7 +53,7 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
 
 
 def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
-    """Return whether a region should start another host. A replica only justifies one if no host has room."""
+    """Return whether a region should start another host. A replica justifies one only if every host is full."""
     if not for_primary:
         return all(host.guests >= host.capacity > 0 for host in hosts)
     return all(host.capacity and host.guests >= min(SPREAD_GUESTS, host.capacity // 2) for host in hosts)

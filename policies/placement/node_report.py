@@ -57,7 +57,7 @@ def describe_nodes(
     *,
     can_grow: bool = True,
 ) -> NodeReport:
-    """Return the report.
+    """Return a report of the nodes that raylite holds, with the reasons, warnings and hints.
 
     Args:
         nodes: All live nodes.

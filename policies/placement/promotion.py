@@ -34,7 +34,7 @@ class BusyDatabases:
         self._periods: dict[str, _Period] = {}
 
     def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
-        """Take a `HostReport.busy`. A database is as busy as its busiest copy."""
+        """Record a `HostReport.busy`. A database is as busy as its busiest primary or replica."""
         self._periods = {name: one for name, one in self._periods.items() if now - one.seen <= PAUSE_SECONDS}
         for actor, rate in busy:
             if rate >= BUSY_QUERIES_PER_SECOND:

@@ -1,4 +1,4 @@
-"""In which regions a database has a replica."""
+"""The read replication setting, which decides in which regions a database has a replica."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raylite.policies.names import region_name
 
 
 class ReplicationMode(enum.StrEnum):
-    """AUTO: in every region that has nodes; STATIC: in those listed; DISABLED: nowhere."""
+    """Where replicas run: in every region with nodes (AUTO), in the listed regions (STATIC), or nowhere (DISABLED)."""
 
     AUTO = "auto"
     STATIC = "static"
@@ -20,9 +20,9 @@ class ReplicationMode(enum.StrEnum):
 
 
 class Replication(msgspec.Struct, frozen=True):
-    """The setting of one database. regions: for STATIC, in order and each once.
+    """The read replication setting of one database. For STATIC, `regions` is ordered and has no duplicates.
 
-    Its text is "auto", "disabled", or the regions with commas between.
+    Its text form is "auto", "disabled", or a comma-separated list of regions.
     """
 
     mode: ReplicationMode = ReplicationMode.AUTO
@@ -30,7 +30,7 @@ class Replication(msgspec.Struct, frozen=True):
 
     @classmethod
     def static(cls, regions: Iterable[str]) -> Replication:
-        """A list of regions; raises `InvalidName` for a name that no region may have, or for no name."""
+        """Return the setting for a list of regions. Raises `InvalidName` for an invalid name or an empty list."""
         names = tuple(dict.fromkeys(map(region_name, regions)))
         if not names:
             raise InvalidName(
@@ -40,7 +40,7 @@ class Replication(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Replication:
-        """The setting of this text; raises `InvalidName` if it is none."""
+        """Parse the text form of the setting. Raises `InvalidName` if it is invalid."""
         if text in (ReplicationMode.AUTO, ReplicationMode.DISABLED):
             return cls(ReplicationMode(text))
         return cls.static(part.strip() for part in text.split(","))
@@ -49,7 +49,7 @@ class Replication(msgspec.Struct, frozen=True):
         return ",".join(self.regions) if self.mode is ReplicationMode.STATIC else self.mode.value
 
     def wanted(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
-        """The regions that shall have a replica now, given those that have nodes; sorted."""
+        """Return the sorted regions that should have a replica now, given the regions that have nodes."""
         present = set(with_nodes)
         match self.mode:
             case ReplicationMode.AUTO:
@@ -60,5 +60,5 @@ class Replication(msgspec.Struct, frozen=True):
                 return ()
 
     def unmet(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
-        """The listed regions that get no replica because they have no node; sorted."""
+        """Return the sorted regions of the list that get no replica, because they have no node."""
         return tuple(sorted(set(self.regions).difference(with_nodes)))

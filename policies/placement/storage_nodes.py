@@ -179,7 +179,7 @@ def _opens_region(node: Node, growth: Growth) -> bool:
 
 
 def _best(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
-    """Spread over zones and regions. Then prefer what costs nothing: a fixed worker, and next the head."""
+    """Return the node to take next. Spread over zones and regions, then prefer free nodes: fixed workers, the head."""
     zones, regions = Counter((one.region, one.zone) for one in have), Counter(one.region for one in have)
     return min(
         candidates,
