@@ -1,1 +1,1 @@
-"""Which databases there are, who serves them, and that they are served."""
+"""The registry actor, which keeps the catalogue of databases and makes the cluster run them."""

@@ -22,7 +22,7 @@ from raylite.policies.status import Overview
 from raylite.policies.system import REGISTRY, Site
 
 CHECKED_DATABASES: Final = 100
-"""Databases, besides the dedicated ones, whose followers an overview asks. For further ones it relies on the audit."""
+"""Number of databases, besides the dedicated ones, whose followers an overview asks. The audit covers the others."""
 _CENSUS_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry to check all databases."""
 
@@ -49,7 +49,7 @@ class Overviews:
 
     @property
     def problem(self) -> str:
-        """Why an overview has reported that no node may be lost although it does not know, or ""."""
+        """The status problem if an overview had to assume that no node may be lost, or ""."""
         if self._has_understated and not self._audit.is_complete.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
@@ -125,10 +125,10 @@ def _judge(held: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[i
 
 
 async def holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
-    """For each database, by id, the followers that answer and hold it as the members that the newest log names.
+    """Return by database id the followers that respond, hold the log, and are members according to the newest log.
 
-    One that has lost its disk, or gave the database up, is not among them. databases: with members as they were noted;
-    those may have joined anew since.
+    A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
+    catalogue, which may have rejoined with new incarnations since.
     """
     held: dict[str, dict[str, m.Holding]] = {database: {} for database in databases}
     followers = sorted({one.follower for members in databases.values() for one in members.current})

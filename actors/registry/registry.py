@@ -184,7 +184,7 @@ class Registry(TokenMethods, PrimaryMethods):
         hold(self._upkeep.survey())
 
     def fence(self) -> None:
-        """See `Service.fence`."""
+        """Stop serving at once, without waiting for anything. See `Service.fence`."""
         self.primary.fence()
 
     async def stop(self) -> None:
@@ -416,7 +416,7 @@ class Registry(TokenMethods, PrimaryMethods):
         return await self._waking.wake(name)
 
     async def rest(self, database_id: str) -> bool:
-        """See `Registrar.rest`."""
+        """Hibernate a database at its idle primary's request, and return whether it hibernated."""
         await self.ready()
         entry = self._awake.by_id(database_id)
         if entry is None or not await self._hibernation.hibernate_if_due(entry):
@@ -525,7 +525,7 @@ class Registry(TokenMethods, PrimaryMethods):
             async with self._databases.unchanged(seen) as entry:
                 await self._rebuilding.look(
                     entry, present, gone
-                )  # a database that was being created looked lost
+                )  # A database that was being created may have looked lost, so check again under its lock.
                 await self._databases.rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(name)
@@ -584,14 +584,14 @@ class Registry(TokenMethods, PrimaryMethods):
     # Followers
 
     async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
-        """See `Registrar.substitute`."""
+        """Choose a follower to replace a member of a database, or return "". See `Registrar.substitute`."""
         await self.ready()
         entry = await self._find(database_id)
         near = entry.region if entry else self.primary.region
         return await self._enlistment.substitute(database_id, near, beside, without)
 
     async def note_members(self, database_id: str, members: Members) -> None:
-        """See `Registrar.note_members`."""
+        """Record a database's members after a membership change. See `Registrar.note_members`."""
         await self.ready()
         if database_id == self._id:
             await self._cluster.note_registry_members(members)
@@ -600,7 +600,7 @@ class Registry(TokenMethods, PrimaryMethods):
             self._audit.note(members)
 
     async def members_of(self, database_id: str) -> Members | None:
-        """See `Registrar.members_of`. For the catalogue, return every follower."""
+        """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
         if database_id == self._id:
             return Members(tuple(Member(site.follower, "") for site in self._surveyor.sites))
         await self.ready()
@@ -608,7 +608,7 @@ class Registry(TokenMethods, PrimaryMethods):
         return entry.members if entry else None
 
     async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """See `Registrar.held_by_others`."""
+        """Return the ids of those databases in which a follower is certainly no longer a member."""
         await self.ready()
 
         async def is_former(database_id: str) -> bool:
@@ -618,7 +618,7 @@ class Registry(TokenMethods, PrimaryMethods):
             entry = await self._find(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
                 return self._is_original
-            if entry.asleep and follower in followers_of(entry.members):  # it missed the last trim
+            if entry.asleep and follower in followers_of(entry.members):  # it missed the last compaction
                 self._audit.behind.add(database_id)
             return await self._membership.is_former_member(follower, entry)
 

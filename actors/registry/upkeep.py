@@ -42,7 +42,7 @@ class Upkeep:
         self._survey_due.set()
 
     def deleted(self) -> None:
-        """Note that a database may have been deleted."""
+        """Schedule a round of removal, because a database may have been deleted."""
         self._removal.due = True
         self._removal_due.set()
 

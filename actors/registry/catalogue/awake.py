@@ -72,7 +72,7 @@ class AwakeDatabases:
 
     @contextlib.contextmanager
     def reserved(self, actor: str, host: str) -> Generator[None]:
-        """Hold a place in a host, or a dedicated slot for "", until the placement is committed."""
+        """Reserve a slot in a host, or a dedicated slot for "", until the placement is committed."""
         self._reserved[actor] = host
         try:
             yield

@@ -63,7 +63,7 @@ class Catalogue:
         self._database_id, self._ask = database_id, ask
 
     async def prepare(self) -> None:
-        """See `schema.migrate`."""
+        """Create or migrate the catalogue's tables. See `schema.migrate`."""
         await schema.migrate(self._run_all)
 
     async def confirm(self) -> None:
@@ -119,7 +119,7 @@ class Catalogue:
         )
 
     async def note_members(self, database_id: str, members: Members) -> None:
-        """Store the members of an active database. For any other, the note comes from a deposed primary."""
+        """Store the members of an active database. In any other state, the update comes from a deposed primary."""
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
         await self.run(update, _encoded(members), database_id)
 
@@ -148,7 +148,7 @@ class Catalogue:
         return found
 
     async def named(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
-        """Return the database with this name. With `after_writes` the read waits behind the queued writes."""
+        """Return the database with this name, or None. With `after_writes`, the read waits for the queued writes."""
         select = Statement(f"{_ENTRIES} WHERE name = ?", (name,))
         rows = await self._run_all(select, expect_read=not after_writes)
         return _entry(rows[0]) if rows else None
@@ -177,7 +177,7 @@ class Catalogue:
     async def page(
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
     ) -> list[DatabaseEntry]:
-        """Return some databases in the order of their names. See `Registry.page`."""
+        """Return one page of databases, sorted by name. See `Registry.page`."""
         condition, values = _matching(pattern, awake)
         select = f"{_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
         return [_entry(row) for row in await self.run(select, after, *values, limit, offset)]
@@ -234,7 +234,7 @@ class Catalogue:
         return [str(row[0]) for row in rows]
 
     async def untold(self) -> list[Deleted]:
-        """Return the oldest tombstones whose data the followers may still have, up to a limit."""
+        """Return the oldest tombstones whose data the followers may still have, up to one page."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_PART,
@@ -330,7 +330,10 @@ def _matching(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
 
 
 def _having(followers: Collection[str]) -> tuple[str, list[bytes]]:
-    """An encoded name begins with its length, so `follower:1` does not match `follower:10`."""
+    """Return an SQL condition and its parameters for the databases that have one of the followers as a member.
+
+    An encoded name begins with its length, so `follower:1` does not match `follower:10`.
+    """
     names = [msgspec.msgpack.encode(one) for one in followers]
     return " OR ".join(["instr(members, ?)"] * len(names)) or "FALSE", names
 

@@ -91,7 +91,7 @@ class Databases:
             yield await self.get(entry.name, entry.database_id)
 
     async def note_members(self, database_id: str, members: Members) -> None:
-        """See `Registrar.note_members`. This needs no lock, because members are only a hint."""
+        """Store the members that a primary reports. This needs no lock, because the members are only a hint."""
         entry = self.awake.by_id(database_id)
         if entry is not None and entry.members == members:
             return

@@ -54,11 +54,11 @@ class CataloguePrimary(Primary):
         return REGISTRY
 
     def registrar(self) -> Registrar:
-        """See `Primary.registrar`."""
+        """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 
     async def on_open(self) -> None:
-        """See `Primary.on_open`."""
+        """Let the registry open the catalogue, now that queries can run."""
         await self._opened()
 
     async def status(self) -> ActorStatus:

@@ -1,4 +1,4 @@
-"""The tokens of a system, in the registry's database."""
+"""The catalogue's table of API tokens."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from raylite.policies.query import Value
 from raylite.policies.tokens import Scope, Token
 
 Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
-"""Runs one statement with its values in the catalogue, durably; its rows."""
+"""Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
 
 
 class TokenBook:
-    """Reads and writes them; durable once a method returns. ready: waits until the catalogue can be asked."""
+    """Reads and writes API tokens. A write is durable when its method returns. `ready` waits for the catalogue."""
 
     def __init__(self, run: Run, ready: Callable[[], Awaitable[object]]) -> None:
         self._run, self._ready = run, ready
 
     async def add(self, token: Token) -> None:
-        """A new one; raises `NotAllowed` if its name is taken, or there are too many."""
+        """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
         values = (
             token.token_id, token.name, token.digest, token.scope.value, token.database_id, token.created_us,
             token.expires_us,
@@ -43,13 +43,13 @@ class TokenBook:
         log.audit(log.Act("", "create token", token.name, log.DONE))
 
     async def all(self) -> list[Token]:
-        """All of them, by name."""
+        """Return all tokens, sorted by name."""
         await self._ready()
         columns = "id, name, digest, scope, database_id, created_us, expires_us"
         return [_token(row) for row in await self._run(f"SELECT {columns} FROM tokens ORDER BY name")]
 
     async def revoke(self, name: str) -> None:
-        """Ends the one of this name; raises `NotAllowed` if there is none."""
+        """Delete the token with this name. Raises `NotAllowed` if there is none."""
         await self._ready()
         if not await self._run("DELETE FROM tokens WHERE name = ? RETURNING id", name):
             raise NotAllowed(

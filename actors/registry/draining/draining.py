@@ -68,7 +68,7 @@ class Drains:
                     await self._due.wait()
 
     async def request(self, node: str) -> DrainStatus:
-        """See `Registry.drain`."""
+        """Start to drain a node, and return the progress. See `Registry.drain`."""
         async with self._checking:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining():
                 if not self._has_other_node(await self._surveyor.live(), (node,)):
@@ -83,7 +83,7 @@ class Drains:
         return status
 
     async def undo(self, node: str) -> None:
-        """See `Registry.undrain`."""
+        """Undo the drain of a node. See `Registry.undrain`."""
         async with self._checking:
             if (await self._cluster.draining()).get(node):
                 raise NotAllowed(
@@ -94,7 +94,7 @@ class Drains:
         await self._check()
 
     async def status(self, node: str) -> DrainStatus | None:
-        """See `Registry.drain_status`."""
+        """Return the progress of a node's drain, or None. See `Registry.drain_status`."""
         await self._check()
         if node in self._statuses:
             return self._statuses[node]

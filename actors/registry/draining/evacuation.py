@@ -133,7 +133,10 @@ class Evacuation:
             await self._cluster.move_gateway(actor, (await self._target(region)).node)
 
     async def _move_registry(self, node: str) -> None:
-        """End this process. A change that is cut short is safe, but its caller would not learn the outcome."""
+        """Have the routing actor replace this registry, after a short wait for running changes.
+
+        An interrupted change is safe, but its caller would not learn the outcome.
+        """
         until = boottime() + DRAIN_SECONDS
         while self._databases.is_changing and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(DRAIN_SECONDS / 100)
@@ -204,7 +207,7 @@ def _stage(actor: str) -> int:
 
 
 async def each(room: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
-    """Do the work for all items, as many at a time as `room` admits. Then raise the first `Error`, if any."""
+    """Run `work` for all items, as many at a time as the semaphore admits. Then raise the first `Error`, if any."""
     errors: list[Error] = []
 
     async def attempt(item: T) -> None:

@@ -96,7 +96,10 @@ class Retirement:
         self._awaited = {*names}
 
     async def _replace_everywhere(self) -> None:
-        """Take the catalogue and the awake databases first, because only they have writes that are not uploaded."""
+        """Replace the followers in every database.
+
+        The catalogue and the awake databases come first, because only they have writes that are not uploaded.
+        """
         failure: Error | None = None
         awake = [
             one for one in self._databases.awake.by_name.values() if _among(one.members, self._followers)

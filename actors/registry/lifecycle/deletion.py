@@ -33,7 +33,7 @@ class Deletion:
         self._clock_us, self._cold = clock_us, cold
 
     async def delete(self, name: str, database_id: str) -> None:
-        """See `Registry.delete`."""
+        """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
             database_id, run = seen.database_id, self._reconciler.primary_run(name)
@@ -51,7 +51,11 @@ class Deletion:
                 return
 
     async def _last_upload(self, entry: DatabaseEntry) -> float:
-        """Stop the primary's writes and wait for their upload. Return until when it accepts none, or infinity."""
+        """Quiesce the primary, which uploads its last writes.
+
+        Return the time until which it accepts no write, infinity if the upload was given up, or minus infinity if the
+        caller must look at the database again.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
                 while True:

@@ -1,4 +1,4 @@
-"""Hibernates idle databases, when their time has come or when a host needs room."""
+"""Hibernates databases that have been idle for long enough, or earlier when a host is nearly full."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from raylite.policies.system import database_of, primary_name
 EVICTION_IDLE_SECONDS: Final = 0.25
 """Idle time below which a guest is not evicted. The client that woke it may still be connecting."""
 _CLOSING_PER_HOST: Final = 64
-"""Guests of one host that are being closed, or wait for that."""
+"""Maximum number of one host's guests that are being closed or are queued for it."""
 _CLOSING_AT_ONCE: Final = 8
 """Guests of one host that upload and close at a time."""
 _RETRY_SECONDS: Final = 2.0
 """Time before a guest that could not be closed is tried again. Other guests get their turn meanwhile."""
 _REPLICATED_RETRY_SECONDS: Final = 30.0
-"""The longest such time for a database with replicas. Its primary can be idle for days while a replica is in use."""
+"""The longest retry delay for a database with replicas. Its primary can be idle for days while a replica is in use."""
 
 
 class Hibernation:
     """Stops the actors and guests of idle databases.
 
     Attributes:
-        seconds: The idle time after which a database hibernates, or 0 if it only does when a host needs room.
+        seconds: The idle time after which a database hibernates, or 0 if only a full host hibernates databases.
     """
 
     def __init__(
@@ -57,14 +57,14 @@ class Hibernation:
         self._retry_at: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
-        """Hibernate a database that has been idle for `seconds`, and return whether it was."""
-        # With a short idle time, no primary would run long enough to trim its followers' logs.
+        """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
+        # With a short idle time, no primary would run long enough to compact its followers' logs.
         return await self.hibernate(entry, self.seconds, trims=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
 
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool, is_evicted: bool = False
     ) -> bool:
-        """Hibernate a database if all its copies have been idle this long. See `Primary.settle`.
+        """Hibernate a database if its primary and replicas have been idle this long. Return whether it hibernated.
 
         Raises:
             Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
@@ -105,7 +105,7 @@ class Hibernation:
         return tuple(self._retry_at[host])
 
     def reported(self, host: str, report: HostReport) -> None:
-        """Close the guests of a host whose time has come, and the longest idle ones if the host is nearly full."""
+        """Close a host's guests that are due to hibernate, and the longest idle ones if the host is nearly full."""
         awake, closing, kept = (
             self._databases.awake,
             self._closing.setdefault(host, set()),
@@ -159,7 +159,7 @@ class Hibernation:
         try:
             copy = self._cluster.actor(Service, actor, host=host, seconds=limits.REGISTRY_SECONDS)
             return (await copy.status()).idle_seconds
-        except Error:  # a copy that does not respond serves no client
+        except Error:  # an actor that does not respond serves no client
             return math.inf
 
 

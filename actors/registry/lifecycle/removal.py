@@ -32,7 +32,7 @@ Ask = Callable[[str, m.Drop], Awaitable[object]]
 class Removal:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
-    A follower drops its log and removes the database's copies on its node. Every follower is asked immediately, and
+    A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
     again after `DELETED_SECONDS`, when no pending start of a process can create files any more. An absent follower is
     asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
     the registry on its return.

@@ -32,7 +32,7 @@ class Waking:
         self._room = asyncio.Semaphore(_WAKES_AT_ONCE)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
-        """See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
+        """Wake a database and return its entry. See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
         if name not in self._outcomes:
             entry, run = self._databases.active(name), self._reconciler.primary_run(name)
             if entry and run and run.is_started:

@@ -56,7 +56,7 @@ class Balancer:
         self._due.set()
 
     def reported(self, host: HostSupervisor, report: HostReport) -> None:
-        """Take a host's report."""
+        """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
         self._busy.observe(report.busy, boottime())
         if self._busy.candidates(boottime()):
             self._due.set()

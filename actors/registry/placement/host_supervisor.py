@@ -26,7 +26,7 @@ from raylite.policies.quorum import majority
 from raylite.policies.restarts import Cause
 
 REPORT_SECONDS: Final = 1.0
-"""Length of a long poll."""
+"""Duration of one long poll for a host's report."""
 _PROBE_SECONDS: Final = 0.25
 """Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
 _OVERDUE_SECONDS: Final = 1.0
@@ -38,7 +38,7 @@ _ASSIGN_SECONDS: Final = 1.0
 _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
 _RELOCATION_SECONDS: Final = 30.0
-"""Minimum time between two such moves of a host, because the next node may be no better."""
+"""Minimum time between two moves of a host that was cut off, because the next node may be no better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +46,9 @@ class HostContext:
     """What all host supervisors share.
 
     Attributes:
-        reported: Called with each report.
-        kept: Returns the guests of a host that cannot be closed for now.
-        changed: Called when room may have appeared.
+        on_report: Called with each report of a host.
+        unclosable_guests: Returns the guests of a host that cannot be closed for now.
+        on_capacity_change: Called when a host may have gained a free slot.
     """
 
     cluster: Cluster
@@ -114,7 +114,7 @@ class HostSupervisor:
 
     @property
     def load(self) -> HostLoad:
-        """The host as placement sees it."""
+        """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
         is_available = self._responds and self._is_synced and not self.is_retiring
         return HostLoad(
             self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0

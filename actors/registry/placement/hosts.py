@@ -1,4 +1,4 @@
-"""The system's hosts: starts them as they are needed, and finds room in them."""
+"""Starts the system's hosts as they are needed, and finds slots for guests in them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _REMEMBERED_GUESTS: Final = 65_536
 
 
 class Hosts:
-    """The supervisors of all hosts. See `HostContext` for `reported` and `kept`."""
+    """The supervisors of all hosts. `HostContext` describes the callbacks."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Hosts:
         del self._supervisors[name]
 
     def changed(self) -> None:
-        """Tell the guests that wait for room to look again."""
+        """Wake the tasks that wait for a free slot in a host."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -96,7 +96,7 @@ class Hosts:
 
     @contextlib.asynccontextmanager
     async def place(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
-        """Reserve room for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
+        """Reserve a slot for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
 
         Without a `node`, the guest's last node is preferred.
 
@@ -118,7 +118,7 @@ class Hosts:
             yield host
 
     async def has_alternative(self, host: HostSupervisor) -> bool:
-        """Return whether another host of the region has room, or can start."""
+        """Return whether another host of the region has a free slot, or can start."""
         nodes, loads = await self._nodes_in(host.region), self._loads(host.region)
         can_start = self._node_for_host(host.region, nodes) is not None
         return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)

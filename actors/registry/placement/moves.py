@@ -122,7 +122,7 @@ class Moves:
         await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
 
     async def next_node(self, actor: str, source: HostSupervisor) -> str:
-        """Return the node of a host that has room for a guest of `source`. Start such a host if necessary."""
+        """Return the node of a host that has a slot for a guest of `source`. Start such a host if necessary."""
         async with (
             self._databases.locked(database_of(actor)),
             self._hosts.place(actor, source.region) as host,

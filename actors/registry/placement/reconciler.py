@@ -100,7 +100,7 @@ class Reconciler:
             self.schedule(database_of(actor))
 
     def primary_run(self, name: str) -> Run | None:
-        """Return an object that changes when the database's primary moves, or is stopped and started again."""
+        """Return the record of a database's primary. It is a new object after each move, or stop and start."""
         return next((run for run in self._runs.get(name, ()) if run.actor == primary_name(name)), None)
 
     def has_started(self, actor: str) -> bool:
@@ -109,7 +109,7 @@ class Reconciler:
         return any(run.actor == actor and run.is_started and run.database_id and not run.host for run in runs)
 
     def is_adopted(self, entry: DatabaseEntry) -> bool:
-        """Return False while this registry's first list may still restart the database's primary in its host."""
+        """Return False while this registry's first complete list of guests may still restart the hosted primary."""
         return not entry.host or self._hosts[entry.host].is_adopted
 
     def schedule(self, name: str) -> None:

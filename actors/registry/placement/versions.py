@@ -6,7 +6,7 @@ from raylite.policies.hosting import VERSION_COUNTER_BITS
 
 
 class Versions:
-    """Draws numbers that exceed all those of earlier registries. Set `epoch` before the first draw."""
+    """Issues increasing message versions, above those of all earlier registries. Set `epoch` before the first."""
 
     def __init__(self) -> None:
         self.epoch, self._counter = 0, 0

@@ -51,7 +51,10 @@ class Membership:
         return bool(members) and follower not in members
 
     def remind_followers(self, entry: DatabaseEntry) -> None:
-        """Create a missed guest's log again, since a follower that never got it cannot vote. Does little in a storm."""
+        """Bootstrap the log of a hosted database again, because a follower that never got it cannot vote.
+
+        This runs for a few databases at a time, so that a flood of reports causes little work.
+        """
         if entry.database_id not in self._reminded and len(self._reminded) < _REMINDED_AT_ONCE:
             self._reminded.add(entry.database_id)
             self._hold(self._remind(entry))

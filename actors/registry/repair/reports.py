@@ -35,7 +35,7 @@ class FailureReports:
         self._membership, self._lookup = membership, lookup
 
     async def primary_missing(self, name: str) -> bool:
-        """See `Registry.report_missing`."""
+        """Handle a report of an unreachable primary. Return whether the primary was replaced."""
         if (entry := self._databases.active(name)) and entry.host:
             self._membership.remind_followers(entry)
             return False
@@ -50,7 +50,7 @@ class FailureReports:
         return False
 
     async def primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """See `Registry.report_silent`."""
+        """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         awake = {one: self._databases.awake.by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
         existing = await self._databases.catalogue.existing(others) if others else ()
@@ -67,7 +67,7 @@ class FailureReports:
         return tuple(one for one in others if one not in existing)
 
     async def replica_lost(self, replica: str) -> bool:
-        """See `Registry.report_lost`."""
+        """Handle a report of a silent replica. Return whether the replica was replaced."""
         entry = await self._databases.get(database_of(replica))
         is_started = self._reconciler.has_started(replica)
         return is_started and await self._supervision.replica_lost(entry, region_of(replica))

@@ -30,9 +30,9 @@ Inspect = Callable[[str, Member], Awaitable[object]]
 AskMember = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 Unchanged = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""See `Databases.unchanged`."""
+"""Locks a database and yields its current entry. See `Databases.unchanged`."""
 Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
-"""See `Enlistment.found`."""
+"""Creates a database's log on its members. Safe to repeat."""
 Start = Callable[[str, bool], Awaitable[None]]
 
 PROBE_SECONDS = 2.0
