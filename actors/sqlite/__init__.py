@@ -1,1 +1,1 @@
-"""Running SQL on one database, within bounds."""
+"""One SQLite connection: runs SQL within raylite's limits and rules, and knows no feature."""

@@ -162,7 +162,7 @@ class Connection(Protocol):
         ...
 
     def close(self, force: bool = False) -> None:
-        """Closes the connection."""
+        """Close the connection."""
         ...
 
 

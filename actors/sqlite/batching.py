@@ -1,4 +1,4 @@
-"""Splits the result of a read into batches while the statement runs, so that its size is not limited by memory."""
+"""Split the result of a read into batches while the statement runs, so that its size is not limited by memory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class BatchSink(Protocol):
         ...
 
     def check_space(self, size_bytes: int) -> None:
-        """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk lacks the room."""
+        """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""
 
     def start(self, first: Rows) -> float | None:
         """Open a cursor, because more rows follow `first`. Return the statement's new timeout, if it changes."""

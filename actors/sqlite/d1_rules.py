@@ -1,8 +1,8 @@
-"""What D1 lets SQL text do: its limits, its PRAGMAs, its functions, its names.
+"""The limits, PRAGMAs, functions and names that Cloudflare D1 allows in SQL.
 
-As the D1 service inside workerd has them (https://developers.cloudflare.com/d1/sql-api/sql-statements/ and
-https://developers.cloudflare.com/d1/platform/limits/); tests/compat/d1_corpus compares. What is refused here is
-refused besides what `authorizer` refuses of anyone.
+They follow the D1 service in workerd (https://developers.cloudflare.com/d1/sql-api/sql-statements/ and
+https://developers.cloudflare.com/d1/platform/limits/), and tests/compat/d1_corpus compares the two. They apply in
+addition to the rules in `authorizer`.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ LIMITS: Final[dict[int, int]] = {
     apsw.SQLITE_LIMIT_FUNCTION_ARG: 127,
     apsw.SQLITE_LIMIT_TRIGGER_DEPTH: 10,
 }
-"""By SQLITE_LIMIT_*; bytes of the text and of a pattern."""
+"""D1's value for each SQLITE_LIMIT_* constant. The lengths of SQL and of LIKE patterns are in bytes."""
 
-_NONE: Final = re.compile(r"(?!)")
-_ANY: Final = re.compile(r".*", re.DOTALL)
+_NO_ARGUMENT: Final = re.compile(r"(?!)")
+_ANY_ARGUMENT: Final = re.compile(r".*", re.DOTALL)
 _BOOLEAN: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
 _NUMBER: Final = re.compile(r"-?\d+")
 
-_OPTIONAL: Final[dict[str, re.Pattern[str]]] = {
-    "data_version": _NONE,
-    "page_size": _NONE,
+_PRAGMAS_WITH_OPTIONAL_ARGUMENT: Final[dict[str, re.Pattern[str]]] = {
+    "data_version": _NO_ARGUMENT,
+    "page_size": _NO_ARGUMENT,
     "defer_foreign_keys": _BOOLEAN,
     "foreign_keys": _BOOLEAN,
     "ignore_check_constraints": _BOOLEAN,
     "legacy_alter_table": _BOOLEAN,
     "recursive_triggers": _BOOLEAN,
     "reverse_unordered_selects": _BOOLEAN,
-    "foreign_key_check": _ANY,
-    "quick_check": _ANY,
-    "table_list": _ANY,
+    "foreign_key_check": _ANY_ARGUMENT,
+    "quick_check": _ANY_ARGUMENT,
+    "table_list": _ANY_ARGUMENT,
     "optimize": _NUMBER,
 }
-"""PRAGMAs that need no argument, and which they may have."""
-_NEEDED: Final = frozenset(
+"""The PRAGMAs whose argument is optional, each with the pattern of the arguments that it accepts."""
+_PRAGMAS_WITH_REQUIRED_ARGUMENT: Final = frozenset(
     {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
 )
 _MODULES: Final = frozenset({"fts5", "fts5vocab", "rtree", "rtree_i32"})
@@ -69,13 +69,13 @@ _FUNCTIONS: Final = frozenset(
         "unixepoch", "unlikely", "upper", "zeroblob",
     }
 )  # fmt: skip
-_OWN_FUNCTIONS: Final = frozenset(
+_ALTER_TABLE_FUNCTIONS: Final = frozenset(
     {
         "sqlite_drop_column", "sqlite_fail", "sqlite_rename_column", "sqlite_rename_quotefix", "sqlite_rename_table",
         "sqlite_rename_test",
     }
 )  # fmt: skip
-"""What SQLite itself calls for ALTER TABLE, and lets nobody else call."""
+"""The functions that SQLite calls for ALTER TABLE. SQLite does not let a user's SQL call them."""
 _VECTOR_FUNCTIONS: Final = frozenset(
     {
         "raylite_vector_candidates", "raylite_vector_changed", "raylite_vector_check", "raylite_vector_indexes",
@@ -83,27 +83,27 @@ _VECTOR_FUNCTIONS: Final = frozenset(
     }
 )  # fmt: skip
 """D1 has none of these. The triggers of a vector index call some of them."""
-_RESERVED: Final = "_cf_"
+_RESERVED_PREFIX: Final = "_cf_"
 
 
 def function_passes(name: str) -> bool:
-    """Whether SQL may call it."""
-    return name.lower() in _FUNCTIONS or name in _OWN_FUNCTIONS or name.lower() in _VECTOR_FUNCTIONS
+    """Return whether D1's dialect may call this function."""
+    return name.lower() in _FUNCTIONS or name in _ALTER_TABLE_FUNCTIONS or name.lower() in _VECTOR_FUNCTIONS
 
 
 def pragma_passes(name: str, argument: str | None) -> bool:
-    """Whether the PRAGMA of this name, in lower case, may be used so."""
-    if name in _NEEDED:
+    """Return whether D1's dialect allows this PRAGMA with this argument. `name` must be in lower case."""
+    if name in _PRAGMAS_WITH_REQUIRED_ARGUMENT:
         return argument is not None
-    shape = _OPTIONAL.get(name)
+    shape = _PRAGMAS_WITH_OPTIONAL_ARGUMENT.get(name)
     return shape is not None and (argument is None or shape.fullmatch(argument) is not None)
 
 
 def module_passes(name: str) -> bool:
-    """Whether a virtual table may be of this module."""
+    """Return whether D1's dialect may create a virtual table with this module."""
     return name.lower() in _MODULES
 
 
 def name_passes(name: str) -> bool:
-    """Whether a table, index, view or trigger may have that name."""
-    return not name.lower().startswith(_RESERVED)
+    """Return whether D1's dialect allows this name for a table, index, view or trigger."""
+    return not name.lower().startswith(_RESERVED_PREFIX)

@@ -19,8 +19,8 @@ from raylite.policies.errors import (
     Unreachable,
 )
 
-_CORRUPT: Final = (apsw.CorruptError, apsw.NotADBError)
-_UNREADABLE: Final = frozenset(
+_CORRUPT_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
+_READ_ERROR_CODES: Final = frozenset(
     (
         apsw.SQLITE_IOERR_READ,
         apsw.SQLITE_IOERR_SHORT_READ,
@@ -28,12 +28,12 @@ _UNREADABLE: Final = frozenset(
         apsw.SQLITE_IOERR_DATA,
     )
 )
-_DISK: Final = (apsw.FullError, apsw.IOError)
-_BUSY: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
-_MEMORY: Final = "the memory that the statement needs"
+_DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
+_BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
+_MEMORY_LIMIT_NAME: Final = "the memory that the statement needs"
 
 CAUGHT: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
-"""Everything that a query's own text, values or disk can raise out of APSW; all else is our bug."""
+"""The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
 
 
 def translate(error: Exception, path: str) -> Error:
@@ -57,16 +57,16 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     message, code = str(error), code_of(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
-    if code == apsw.SQLITE_CORRUPT_VTAB:  # of FTS5, when its content was changed without its index
+    if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index
         message += ". A virtual table's index does not match its content, so rebuild the index"
         return StatementError(message, code, offset_of(error))
-    if isinstance(error, _CORRUPT) or code in _UNREADABLE:
+    if isinstance(error, _CORRUPT_ERRORS) or code in _READ_ERROR_CODES:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return out_of_memory(heap_limit_bytes())
-    if isinstance(error, _DISK):
+    if isinstance(error, _DISK_ERRORS):
         return StorageFull(f"the database file {path}", f"{message} (SQLite error code {code})")
-    if isinstance(error, _BUSY):
+    if isinstance(error, _BUSY_ERRORS):
         return Unreachable(f"SQLite cannot access {path}", message)
     if isinstance(error, apsw.TooBigError):
         message += (
@@ -89,11 +89,11 @@ def offset_of(error: apsw.Error) -> int:
 
 
 def out_of_memory(limit_bytes: int) -> LimitExceeded:
-    """Return the out-of-memory error. Clients do not retry it, because the query needs as much on every copy."""
+    """Return the out-of-memory error. Clients do not retry it, because the query needs as much anywhere."""
     advice = "Process fewer or smaller rows in each statement."
-    return LimitExceeded(_MEMORY, limit_bytes, limit_bytes, "bytes or more", advice)
+    return LimitExceeded(_MEMORY_LIMIT_NAME, limit_bytes, limit_bytes, "bytes or more", advice)
 
 
 def is_out_of_memory(error: Error | None) -> bool:
     """Return whether the error is one of `out_of_memory`."""
-    return isinstance(error, LimitExceeded) and error.what == _MEMORY
+    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_NAME

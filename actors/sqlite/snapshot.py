@@ -1,4 +1,4 @@
-"""One state of a database, held while it is copied into a file of its own; and a copy read whole, to compare copies."""
+"""Hold one state of a database while it is copied to a file, and digest a database to compare it with its replicas."""
 
 from __future__ import annotations
 
@@ -23,15 +23,19 @@ from raylite.policies.status import CopyCheck
 
 _STEP_PAGES: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
-_VERSIONS_AT: Final = 18
+_VERSIONS_OFFSET: Final = 18
 _ROLLBACK_JOURNAL: Final = bytes((1, 1))
-"""Write and read version of a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
+"""The header's write and read versions in a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
 
 
 class Snapshot:
-    """A read transaction of its own connection on a database in WAL mode; that WAL cannot be restarted meanwhile.
+    """A read transaction on a connection of its own. While it is open, the database's WAL cannot restart.
 
-    size: bytes of the database; is_open: it still holds that state. One thread uses it at a time.
+    One thread at a time may use it.
+
+    Attributes:
+        size: The size of the database in bytes.
+        is_open: Whether the snapshot still holds its state.
     """
 
     def __init__(
@@ -41,10 +45,13 @@ class Snapshot:
         wal_bytes: Callable[[], int] = lambda: 0,
         most_wal_bytes: int = limits.WAL_SNAPSHOT_BYTES,
     ) -> None:
-        """What the database is now. Raises the errors of `engine_errors.translate`.
+        """Open a snapshot of the current state. Raises the errors of `errors.translate`.
 
-        first_page: its page 1, which SQLite changes when it copies a database; needed for `clone` alone; wal_bytes: how
-        large the WAL is by now; most_wal_bytes: where copying is given up.
+        Args:
+            database: The database file.
+            first_page: Its page 1, which SQLite changes in a copy. Only `clone` needs it.
+            wal_bytes: Returns the current size of the WAL.
+            most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
         self.is_open = False
         self._database, self._first_page, self._wal_bytes = database, first_page, wal_bytes
@@ -66,42 +73,42 @@ class Snapshot:
             raise translate(error, str(database)) from error
         self.is_open = True
 
-    def copy(self, target: Path, copied: Callable[[int], None]) -> None:
-        """Makes `target` this database, not in WAL mode, then closes; memory is bounded. Blocks.
+    def copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
+        """Copy the database to `target`, in rollback journal mode, and close the snapshot. Blocks, in bounded memory.
 
-        copied: called with the bytes so far, and may raise to end it. Raises also as the constructor, and `Overloaded`
-        if so much is written meanwhile that the WAL reaches its bound; then the target is of no use.
+        `on_progress` receives the bytes copied so far, and may raise to abort. Raises the constructor's errors, and
+        `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
-        self._copy(target, copied)
-        _overwrite(target, _VERSIONS_AT, _ROLLBACK_JOURNAL)
+        self._copy(target, on_progress)
+        _overwrite(target, _VERSIONS_OFFSET, _ROLLBACK_JOURNAL)
 
     def clone(self, target: Path) -> None:
-        """Makes `target` the same bytes as this database, then closes. Blocks, and raises as `copy`."""
+        """Copy the database to `target` byte for byte, and close the snapshot. Blocks, and raises as `copy` does."""
         assert self._first_page is not None, "a snapshot to be cloned is taken with page 1"
         self._copy(target, lambda _: None)
         _overwrite(target, 0, self._first_page)
 
-    def _copy(self, target: Path, copied: Callable[[int], None]) -> None:
+    def _copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
         closed = Unreachable(f"cannot copy the database file {self._database}", "the file is being closed")
 
-        def advanced(size: int) -> None:
+        def check_progress(size: int) -> None:
             if not self.is_open:
                 raise closed
             if self._wal_bytes() >= self._most_wal_bytes:
-                most = self._most_wal_bytes
+                limit = self._most_wal_bytes
                 what = (
                     f"copying the database file {self._database} was aborted, "
-                    f"because concurrent writes grew its WAL to {most:,} bytes"
+                    f"because concurrent writes grew its WAL to {limit:,} bytes"
                 )
-                raise Overloaded(what, most, "Try again when the database receives fewer writes.")
-            copied(size)
+                raise Overloaded(what, limit, "Try again when the database receives fewer writes.")
+            on_progress(size)
 
         if not self._in_use.acquire(blocking=False):
             raise closed
         try:
             if not self.is_open:
                 raise closed
-            _copy(self._connection, target, advanced)
+            _copy(self._connection, target, check_progress)
         except apsw.Error as error:
             raise translate(error, str(target)) from error
         finally:
@@ -153,7 +160,7 @@ class Snapshots:
                 snapshot.close()
 
 
-def _copy(source: apsw.Connection, target: Path, copied: Callable[[int], None]) -> None:
+def _copy(source: apsw.Connection, target: Path, on_progress: Callable[[int], None]) -> None:
     connection = apsw.Connection(str(target))
     view = viewed(connection)
     try:
@@ -161,7 +168,7 @@ def _copy(source: apsw.Connection, target: Path, copied: Callable[[int], None]) 
         with connection.backup("main", source, "main") as backup:
             while not backup.done:
                 backup.step(_STEP_PAGES)
-                copied(PAGE_SIZE * (backup.page_count - backup.remaining))
+                on_progress(PAGE_SIZE * (backup.page_count - backup.remaining))
     finally:
         connection.close(True)
 
@@ -175,10 +182,10 @@ def _number(connection: Connection, sql: str) -> int:
     for row in connection.execute(sql):
         assert isinstance(row[0], int)
         return row[0]
-    raise AssertionError(f"{sql} gives a number")
+    raise AssertionError(f"{sql} returns a number")
 
 
-def checked(engine: Engine, actor: str, region: str, place: Bookmark) -> CopyCheck:
-    """What this copy is at `place`, which the caller knows to be its end. Reads every page."""
+def checked(engine: Engine, actor: str, region: str, position: Bookmark) -> CopyCheck:
+    """Digest and check every page of a primary's or replica's file, which must be at `position`."""
     pages, digest = engine.digest()
-    return CopyCheck(actor, region, str(place), pages, digest, tuple(engine.integrity_check()))
+    return CopyCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

@@ -23,7 +23,7 @@ _READ_BYTES: Final = 256 << 10
 _HEAD_CHARACTERS: Final = 1024
 _GAP: Final = re.compile(GAP)
 _SQLITE3_DUMP: Final = re.compile(r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")
-_INVALID: Final = re.compile(r"[\udc80-\udcff]")
+_INVALID_UTF8: Final = re.compile(r"[\udc80-\udcff]")
 _LONE_CR: Final = re.compile(r"\r[^\r\n]")
 _QUOTE_OR_COMMENT: Final = re.compile(
     r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|/\*.*?(?:\*/|\Z)|--[^\r\n]*+(?P<cr>\r++(?=[^\n]))?""",
@@ -34,8 +34,8 @@ _CLOSED_TOKENS: Final = re.compile(
     re.DOTALL,
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
-_MAY_BE_LONG: Final = ("INSERT", "REPLACE")
-"""A longer schema statement would make the database unreadable for connections with the usual limit."""
+_LONG_STATEMENT_WORDS: Final = ("INSERT", "REPLACE")
+"""The statements that may exceed `SQL_BYTES`. A longer schema statement would be unreadable for other connections."""
 
 
 class FileStatement(msgspec.Struct, frozen=True):
@@ -86,7 +86,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         gap = _GAP.match(sql)
         start = gap.end() if gap else 0
         first_line = line + _line_ends(sql[:start])
-        if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID.search(sql):
+        if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID_UTF8.search(sql):
             sql = _cast_invalid_strings(sql)
             size = _size(sql)
         for mark in _EXPORT_MARK.findall(sql, 0, start):
@@ -96,7 +96,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         if (
             size <= limits.SQL_BYTES
             and not sql.endswith(";")
-            and (in_export or (not number and _is_cut_mark(sql)))
+            and (in_export or (not number and _is_partial_export_start(sql)))
         ):
             raise _truncated(name, first_line)
         _check_characters(sql, line, name)
@@ -109,7 +109,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         raise _truncated(name, line)
 
 
-def _is_cut_mark(sql: str) -> bool:
+def _is_partial_export_start(sql: str) -> bool:
     """Return whether a file ends within the first line of an export."""
     return sql.lstrip().startswith("/") and EXPORT_START.startswith(sql.lstrip())
 
@@ -183,7 +183,7 @@ def _opener(unclosed: str) -> str:
 
 
 def _size_limit(sql: str) -> int:
-    return limits.FILE_INSERT_BYTES if first_word(sql) in _MAY_BE_LONG else limits.SQL_BYTES
+    return limits.FILE_INSERT_BYTES if first_word(sql) in _LONG_STATEMENT_WORDS else limits.SQL_BYTES
 
 
 def _size(text: str) -> int:
@@ -209,7 +209,7 @@ def _cast_invalid_strings(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
     parts, start = [], 0
     for token in tokens_of(sql, TokenKind.STRING):
-        if _INVALID.search(token.text) and token.end < len(sql):
+        if _INVALID_UTF8.search(token.text) and token.end < len(sql):
             data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")
             parts += [sql[start : token.start], f" CAST(X'{data.hex()}' AS TEXT)"]
             start = token.end
@@ -219,7 +219,7 @@ def _cast_invalid_strings(sql: str) -> str:
 def _check_characters(sql: str, line: int, name: str) -> None:
     if (nul := sql.find("\0")) >= 0:
         raise StatementError(f"line {line + _line_ends(sql[:nul])} of {name} contains a NUL character")
-    if not sql.isascii() and (invalid := _INVALID.search(sql)):
+    if not sql.isascii() and (invalid := _INVALID_UTF8.search(sql)):
         raise StatementError(
             f"line {line + _line_ends(sql[: invalid.start()])} of {name} contains bytes that are not valid UTF-8. "
             "If the file has another encoding, such as Windows-1252, save it as UTF-8"

@@ -1,7 +1,7 @@
-"""Takes whole files from drivers: spooled on the primary's disk, then applied in one transaction.
+"""Receive whole files from clients, store them on the primary's disk, and apply each in one transaction.
 
-The entry of an import travels to followers and replicas like that of any other transaction, of whatever size. While it
-is made the database's thread does nothing else: writes wait, and reads use other connections.
+The log entry of an import reaches followers and replicas like that of any other transaction, whatever its size. While
+an import runs, other writes wait, and reads use other connections.
 """
 
 from __future__ import annotations
@@ -38,34 +38,34 @@ from raylite.policies.features.transfer import (
 
 
 class Import:
-    """One file. Invariant: it runs once at most, and nothing is written to it from then on."""
+    """One uploaded file. It is applied at most once, and accepts no more data after that has started."""
 
     def __init__(self, database: str, kind: Kind, size: int, file: SpoolFile) -> None:
         self.database, self.kind, self.size, self.file = database, kind, size, file
         self.stop = Stop(limits.TRANSFER_SECONDS)
         self.load = Load(file.path, kind, self.stop.check)
-        self.begun = False
-        self.over = asyncio.Event()
+        self.has_started = False
+        self.finished = asyncio.Event()
 
     @property
     def busy(self) -> bool:
-        """Whether it runs: its answer is what somebody waits for."""
-        return self.begun and not self.over.is_set()
+        """Whether the file is being applied, so that its client is waiting for the outcome."""
+        return self.has_started and not self.finished.is_set()
 
     def begin(self, request: RunImport) -> None:
-        """From now on it runs; raises `OutcomeUnknown` if it did before."""
-        if self.begun:
+        """Mark the import as started. Raise `OutcomeUnknown` if it has been started before."""
+        if self.has_started:
             raise OutcomeUnknown(
                 f"the database with id {self.database}",
                 "this import has already been started by an earlier request",
             )
-        self.begun = True
+        self.has_started = True
         self.stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
         self.load = Load(self.file.path, self.kind, self.stop.check, request.name, request.keeps_results)
 
     async def write(self, request: WriteImport) -> None:
-        """Takes bytes of the file."""
-        if self.begun:
+        """Store one uploaded part of the file."""
+        if self.has_started:
             raise OutcomeUnknown(
                 f"the database with id {self.database}",
                 "this import has already been started by an earlier request",
@@ -77,7 +77,7 @@ class Import:
         await threads.run(self.file.write, request.data, request.offset)
 
     async def compare(self, digest: str) -> None:
-        """Raises `ParameterError` unless what was written is what was sent."""
+        """Raise `ParameterError` unless the stored file has the digest that the client computed."""
         if await threads.run(self.file.digest, self.stop.check) != digest:
             raise ParameterError(
                 "the import file changed while it was being uploaded, so its checksum does not match",
@@ -85,10 +85,10 @@ class Import:
             )
 
     async def end(self) -> None:
-        """See `Transfer`."""
+        """Cancel the import, and wait until it has stopped if it was started."""
         self.stop.cancel()
-        if self.begun:
-            await self.over.wait()
+        if self.has_started:
+            await self.finished.wait()
 
 
 class ImportJob(FileJob):
@@ -111,8 +111,8 @@ class Imports:
         self._transfers: Transfers[Import] = Transfers(owner)
         self.any_open = self._transfers.any_open
 
-    def holds(self, request: TransferRequest) -> bool:
-        """Whether the request is for this, not for the exports of the same actor."""
+    def handles(self, request: TransferRequest) -> bool:
+        """Return whether the request concerns an import rather than an export."""
         match request:
             case OpenImport() | WriteImport() | RunImport() | WatchImport():
                 return True
@@ -124,7 +124,7 @@ class Imports:
     def answer(
         self, request: TransferRequest, connection: Connection | None
     ) -> Coroutine[object, object, TransferReply | None]:
-        """The answer to a request that this `holds`."""
+        """Serve a request for which `handles` is true."""
         match request:
             case OpenImport():
                 return self._open(request)
@@ -133,14 +133,14 @@ class Imports:
             case RunImport():
                 return self._run(self._transfers.get(request.transfer), request, connection)
             case WatchImport():
-                return _watched(self._transfers.get(request.transfer))
+                return _await_progress(self._transfers.get(request.transfer))
             case CloseTransfer():
                 return self._close(request.transfer)
             case _:
                 raise Unreachable(self._owner, "this request is not valid for an import")
 
     async def stop(self) -> None:
-        """Ends all that can be ended; to be awaited before the copy is closed."""
+        """End all imports, and cancel those that are running. Await this before closing the database file."""
         await self._transfers.stop()
 
     async def _open(self, request: OpenImport) -> Opened:
@@ -156,32 +156,32 @@ class Imports:
         try:
             async with self._runner.admitted_once_open(request.database):
                 file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
-        except BaseException:  # a cancellation, too; it goes on
+        except BaseException:  # including a cancellation
             self._transfers.release()
             raise
-        held = Import(request.database, request.kind, request.size, file)
-        return Opened(self._transfers.hold(held), request.size)
+        upload = Import(request.database, request.kind, request.size, file)
+        return Opened(self._transfers.add(upload), request.size)
 
-    async def _run(self, held: Import, request: RunImport, connection: Connection | None) -> Imported:
-        held.begin(request)
-        left: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
-        left.add_done_callback(lambda _: held.stop.cancel())  # then nobody waits for it, and others do
+    async def _run(self, upload: Import, request: RunImport, connection: Connection | None) -> Imported:
+        upload.begin(request)
+        disconnected: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
+        disconnected.add_done_callback(lambda _: upload.stop.cancel())  # it would only delay other writes
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._runner.admitted_once_open(held.database):
-                await held.compare(request.digest)
-            bookmark = await self._apply(held.database, held.load, held.stop.seconds_left)
+            async with self._runner.admitted_once_open(upload.database):
+                await upload.compare(request.digest)
+            bookmark = await self._apply(upload.database, upload.load, upload.stop.seconds_left)
         finally:
-            held.over.set()
-            left.cancel()
-        load = held.load
+            upload.finished.set()
+            disconnected.cancel()
+        load = upload.load
         return Imported(
             bookmark, load.statements, self._owner, self._region,
             load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
         )  # fmt: skip
 
     async def _apply(self, database: str, load: Load, seconds: float) -> str:
-        """Apply a whole file. Return its bookmark or raise its error, once all that it saw has a quorum."""
+        """Apply a whole file. Return its bookmark or raise its error, once the state that it saw is committed."""
         ran, mark = await self._runner.run(database, ImportJob(load, seconds))
         if ran.execution.error is not None:
             raise ran.execution.error
@@ -191,20 +191,22 @@ class Imports:
         await asyncio.shield(self._transfers.drop(transfer))
 
 
-async def _watched(held: Import) -> Watched:
-    """After a while, or when it is over: so a driver can ask again and again."""
+async def _await_progress(upload: Import) -> Watched:
+    """Return an import's progress when the import ends, or after a short wait. The client polls with this request."""
     try:
         async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
-            await held.over.wait()
+            await upload.finished.wait()
     except TimeoutError:
-        return Watched(held.load.done)
-    return Watched(held.load.done)
+        return Watched(upload.load.done)
+    return Watched(upload.load.done)
 
 
 class PrimaryTransfers:
-    """Exports and imports of one primary: what they do to its copy goes the way of queries, gate and all.
+    """The exports and imports of one primary. They queue like writes, and pass the output gate.
 
-    name, region: the primary's.
+    Args:
+        name: The primary's name.
+        region: The primary's region.
     """
 
     def __init__(self, name: str, region: str, spool: Spool, runner: JobRunner) -> None:
@@ -215,8 +217,8 @@ class PrimaryTransfers:
     def answer(
         self, request: TransferRequest, connection: Connection | None
     ) -> Awaitable[TransferReply | None]:
-        """One step of an import or export; an import that runs ends with the connection that asked for it."""
-        if self._imports.holds(request):
+        """Serve one request of an import or export. A running import is cancelled if its client's connection closes."""
+        if self._imports.handles(request):
             return self._imports.answer(request, connection)
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
             return self._exports.answer(request)
@@ -227,7 +229,7 @@ class PrimaryTransfers:
         return self._exports.any_open() or self._imports.any_open()
 
     async def stop(self) -> None:
-        """Ends what is under way."""
+        """End all imports and exports."""
         await self._exports.stop()
         await self._imports.stop()
 

@@ -1,7 +1,7 @@
-"""Transfers under way at one actor: bounded in number, given up when nobody asks for them any more.
+"""The open imports and exports of one actor. Their number is limited, and they expire when their client goes silent.
 
-An export copies a snapshot on this node's disk, which needs the room, and lets drivers read that copy in parts. So the
-snapshot is held for as long as a local copy takes, however slow the driver is.
+An export copies a snapshot to this node's disk, which must have the free space, and the client reads that file in
+parts. The snapshot is therefore held only while the local copy is made, however slow the client is.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from raylite.policies.features.transfer import CloseTransfer, Opened, OpenExport
 
 
 class Transfer(Protocol):
-    """One of them. file: removed when it ends; busy: work on it goes on, so it is not idle."""
+    """An open import or export. Its `file` is removed when it ends."""
 
     file: SpoolFile
 
     @property
     def busy(self) -> bool:
-        """Whether something is under way that nobody need ask for."""
+        """Whether work is running that must keep the transfer from expiring, even without requests."""
         ...
 
     async def end(self) -> None:
-        """Stop what is under way, and wait for that."""
+        """Cancel the running work, and wait until it has stopped."""
         ...
 
 
@@ -42,83 +42,83 @@ T = TypeVar("T", bound=Transfer)
 
 
 class Transfers(Generic[T]):
-    """The transfers of one kind. All methods belong to the actor's loop; after `stop` none is begun."""
+    """An actor's open imports, or its open exports. All methods belong to the event loop. None opens after `stop`."""
 
     def __init__(self, owner: str) -> None:
         self._owner = owner
-        self._held: dict[str, T] = {}
+        self._open: dict[str, T] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._endings: set[asyncio.Task[None]] = set()
-        self._opening = 0
+        self._reserved = 0
         self._stopped = False
 
     def reserve(self) -> None:
-        """Counts one that is about to be made; raises `Overloaded`. `hold` or `release` must follow."""
+        """Reserve a slot for a new transfer, or raise `Overloaded`. The caller must then call `add` or `release`."""
         if self._stopped:
             raise Unreachable(self._owner, "the actor is stopping")
-        if self._opening + len(self._held) + len(self._endings) >= limits.TRANSFERS:
+        if self._reserved + len(self._open) + len(self._endings) >= limits.TRANSFERS:
             raise Overloaded(
                 f"{self._owner} is already running its maximum of {limits.TRANSFERS} imports or exports",
                 limits.TRANSFERS,
                 "Try again when one of them has finished.",
             )
-        self._opening += 1
+        self._reserved += 1
 
     def release(self) -> None:
-        """One that was reserved is not made."""
-        self._opening -= 1
+        """Give back a reserved slot, because its transfer could not be opened."""
+        self._reserved -= 1
 
-    def hold(self, transfer: T) -> str:
-        """The id of one that was reserved; it is ended once nobody has asked for it for a while."""
-        self._opening -= 1
+    def add(self, transfer: T) -> str:
+        """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
+        self._reserved -= 1
         key = token_hex(8)
-        self._held[key] = transfer
-        self._timers[key] = self._timer(key)
+        self._open[key] = transfer
+        self._timers[key] = self._start_idle_timer(key)
         if self._stopped:
             self.drop(key)
         return key
 
     def get(self, key: str) -> T:
-        """The transfer of this id; raises `Unreachable` if there is none."""
-        found = self._held.get(key)
-        if found is None:
+        """Return the transfer with this id, and restart its idle timer. Raise `Unreachable` if there is none."""
+        transfer = self._open.get(key)
+        if transfer is None:
             raise Unreachable(
                 f"transfer {key} on {self._owner}",
                 "the import or export no longer exists. Either the client paused for too long, or the server restarted",
                 "Start the import or export again.",
             )
         self._timers[key].cancel()
-        self._timers[key] = self._timer(key)
-        return found
+        self._timers[key] = self._start_idle_timer(key)
+        return transfer
 
     def any_open(self) -> bool:
         """Return whether a client holds a transfer."""
-        return bool(self._held)
+        return bool(self._open)
 
     def __contains__(self, key: str) -> bool:
-        return key in self._held
+        return key in self._open
 
     def drop(self, key: str) -> asyncio.Task[None]:
-        """Ends a held transfer; the task is done when its file is gone."""
+        """End a transfer. The returned task finishes once the transfer's file is removed."""
         self._timers.pop(key).cancel()
-        task = asyncio.get_running_loop().create_task(_end(self._held.pop(key)))
+        task = asyncio.get_running_loop().create_task(_end(self._open.pop(key)))
         self._endings.add(task)
         task.add_done_callback(self._endings.discard)
         return task
 
     async def stop(self) -> None:
-        """Ends all."""
+        """End all transfers, and wait until their files are removed."""
         self._stopped = True
-        for key in list(self._held):
+        for key in list(self._open):
             self.drop(key)
         await asyncio.gather(*self._endings)
 
-    def _timer(self, key: str) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._idle, key)
+    def _start_idle_timer(self, key: str) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._expire, key)
 
-    def _idle(self, key: str) -> None:
-        if self._held[key].busy:
-            self._timers[key] = self._timer(key)
+    def _expire(self, key: str) -> None:
+        if self._open[key].busy:
+            self._timers[key] = self._start_idle_timer(key)
         else:
             self.drop(key)
 
@@ -129,14 +129,14 @@ async def _end(transfer: Transfer) -> None:
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """A snapshot, and the bookmark that it is at."""
+    """A snapshot of a database file, with the bookmark of its state."""
 
     snapshot: Snapshot
     bookmark: Bookmark
 
 
 class Export:
-    """One copy in the making, or made."""
+    """One export: a file to which a snapshot is being copied, or has been copied."""
 
     def __init__(self, snapshot: Snapshot, file: SpoolFile, stop: Stop) -> None:
         self.file, self.size = file, snapshot.size
@@ -146,11 +146,11 @@ class Export:
 
     @property
     def busy(self) -> bool:
-        """Never: an export that nobody asks for is of no use."""
+        """Always False, because an export is useless once its client has stopped sending requests."""
         return False
 
     async def part(self, offset: int) -> Part:
-        """What there is from `offset` on; raises why the copy failed."""
+        """Return the part at `offset`, or only the progress until the file is complete. Raise if the copy failed."""
         if not self._work.done():
             await asyncio.wait((self._work,), timeout=limits.TRANSFER_HOLD_SECONDS)
         if self._error is not None:
@@ -161,25 +161,25 @@ class Export:
         return Part(data, self._copied, self._digest)
 
     async def end(self) -> None:
-        """See `Transfer`."""
+        """Cancel the copy, and wait until it has stopped."""
         self._stop.cancel()
         await asyncio.wait((self._work,))
 
     async def _copy(self, snapshot: Snapshot) -> None:
         """Copy the snapshot in a thread. Only `_stop` ends that early."""
         try:
-            await threads.run(snapshot.copy, self.file.path, self._advance)
+            await threads.run(snapshot.copy, self.file.path, self._on_progress)
             self._digest = await threads.run(self.file.digest, self._stop.check)
         except Error as error:
             self._error = error
 
-    def _advance(self, copied: int) -> None:
+    def _on_progress(self, copied: int) -> None:
         self._stop.check()
         self._copied = copied
 
 
 class Exports:
-    """The exports of one actor. take: a snapshot that shows what was asked for; raises what a query would."""
+    """The exports of one actor. `take` returns a snapshot that satisfies the request, or raises as a query would."""
 
     def __init__(self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[Taken]]) -> None:
         self._spool, self._take = spool, take
@@ -189,7 +189,7 @@ class Exports:
     def answer(
         self, request: OpenExport | ReadExport | CloseTransfer
     ) -> Coroutine[object, object, Opened | Part | None]:
-        """The answer to a request."""
+        """Serve one request of an export."""
         match request:
             case OpenExport():
                 return self._open(request)
@@ -199,7 +199,7 @@ class Exports:
                 return self._close(request.transfer)
 
     async def stop(self) -> None:
-        """Ends all; to be awaited before the copy is closed."""
+        """End all exports. Await this before closing the database file."""
         await self._transfers.stop()
 
     async def _open(self, request: OpenExport) -> Opened:
@@ -209,14 +209,14 @@ class Exports:
             taken = await self._take(request)
             try:
                 file = await threads.run(self._spool.create, taken.snapshot.size, discard=SpoolFile.remove)
-            except BaseException:  # a cancellation, too; it goes on
+            except BaseException:  # including a cancellation
                 taken.snapshot.close()
                 raise
-        except BaseException:  # a cancellation, too; it goes on
+        except BaseException:  # including a cancellation
             self._transfers.release()
             raise
         export = Export(taken.snapshot, file, stop)
-        return Opened(self._transfers.hold(export), export.size, str(taken.bookmark))
+        return Opened(self._transfers.add(export), export.size, str(taken.bookmark))
 
     async def _close(self, transfer: str) -> None:
         if transfer in self._transfers:
