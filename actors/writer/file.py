@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -86,7 +86,7 @@ class PrimaryFile:
         self._generation, self._writer, self._hand_on = generation, writer, hand_on
         self._keys = generation.keys
         self._asked: Sequence[Query] = ()
-        self._call_outcomes: Sequence[Execution] = ()
+        self._given_outcomes: Sequence[Execution] = ()
         self._snapshots = Snapshots()
         self.memory = MemoryBudget()
         path = generation.database
@@ -120,24 +120,22 @@ class PrimaryFile:
             )
         if query.repeated and is_settled(execution) and self._writer.tail == before:
             # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
-            self._hand_on([self._writer.empty(self._notes([execution]))])
+            self.store_outcome(query, execution)
         self._asked = ()
-        return self._ran(execution, before)
+        return self.result_of(execution, before)
 
     def settle(self, query: Query) -> Ran:
         """What came of the write with this key; one that has not run never will. SQLite has no part in it."""
         before, known = self._writer.tail, self.known(query)
         if known is not None:
             return known
-        self._asked = (query,)
         given_up = Execution([], False, StatementError("the write was abandoned after its response was lost"))
-        self._hand_on([self._writer.empty(self._notes([given_up]))])
-        self._asked = ()
-        return self._ran(given_up, before)
+        self.store_outcome(query, given_up)
+        return self.result_of(given_up, before)
 
     def skip(self, error: Error | None = None) -> Ran:
         """What is said of a query that need not run any more, or must not."""
-        return self._ran(Execution([], False, error), self._writer.tail)
+        return self.result_of(Execution([], False, error), self._writer.tail)
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
         """Runs queries in one transaction, which becomes one entry; see `Engine.execute_group`, also for `Apart`.
@@ -155,41 +153,45 @@ class PrimaryFile:
         ran = iter([Ran(one, mark, one.wrote and mark != before) for one in executions])
         return [one or next(ran) for one in known]
 
-    def step(self, query: Query, refusal: Error | None = None) -> Execution:
-        """Run a query of a group of calls, other than its COMMIT."""
+    def run_step(self, query: Query, refusal: Error | None = None) -> Execution:
+        """Run a query of a transaction that a job drives itself. The query's idempotency key is ignored."""
         return self.memory.execute(self.engine, query, query.seconds, refusal)
 
-    def commit_calls(
-        self, commit: Query | None, calls: Sequence[Query], outcomes: Sequence[Execution]
-    ) -> Ran:
-        """Commit a group of calls, or roll it back if `commit` is None. The log entry holds the calls' outcomes."""
-        before = self._writer.tail
-        self._asked, self._call_outcomes = calls, outcomes
+    @contextlib.contextmanager
+    def storing_outcomes(self, queries: Sequence[Query], outcomes: Sequence[Execution]) -> Generator[None]:
+        """Make a commit within the block store these outcomes under the queries' idempotency keys."""
+        self._asked, self._given_outcomes = queries, outcomes
         try:
-            error = None if commit is None else self.step(commit).error
-            self.engine.roll_back()
-            if self._writer.tail != before:  # any error came after the commit
-                error = None
-            elif (
-                error is None and calls[0].repeated and (outcomes[0].error is None or is_settled(outcomes[0]))
-            ):
-                # As in `run`, but even after mere reads: the same function may write when a late attempt runs it.
-                self._hand_on([self._writer.empty(self._notes(outcomes))])
+            yield
         finally:
-            self._asked = self._call_outcomes = ()
-        return self._ran(Execution([], False, error), before)
+            self._asked = self._given_outcomes = ()
+
+    def store_outcome(self, query: Query, outcome: Execution) -> None:
+        """Create a log entry that holds only the query's outcome, so that no other attempt at the query can run."""
+        with self.storing_outcomes((query,), (outcome,)):
+            self._hand_on([self._writer.empty(self._notes([outcome]))])
+
+    def result_of(self, execution: Execution, before: Bookmark) -> Ran:
+        """What came of it. before: the newest entry when it began."""
+        mark = self._writer.tail
+        return Ran(execution, mark, mark != before)
+
+    @property
+    def tail(self) -> Bookmark:
+        """The newest log entry, which may not be committed yet."""
+        return self._writer.tail
 
     def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
         """Applies a whole file in one transaction, as `run`."""
         before = self._writer.tail
         with self.memory.metered(self.engine):
-            return self._ran(self.engine.load(load, seconds, refusal), before)
+            return self.result_of(self.engine.load(load, seconds, refusal), before)
 
     def index_vectors(self, seconds: float, refusal: Error | None) -> Ran:
         """Run one step of the vector indexer."""
         before = self._writer.tail
         with self.memory.metered(self.engine):
-            return self._ran(self.engine.index_vectors(seconds, refusal), before)
+            return self.result_of(self.engine.index_vectors(seconds, refusal), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
         """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""
@@ -281,7 +283,7 @@ class PrimaryFile:
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
         if self._keys.may_have_forgotten(sequence):
-            return self._ran(
+            return self.result_of(
                 Execution([], False, KeyForgotten(f"the database with id {query.database}")), tail
             )
         return None
@@ -296,14 +298,9 @@ class PrimaryFile:
         self._keys.remember(self._writer.tail.sequence + 1, notes)
         return encode_notes(notes)
 
-    def _ran(self, execution: Execution, before: Bookmark) -> Ran:
-        """What came of it. before: the newest entry when it began."""
-        mark = self._writer.tail
-        return Ran(execution, mark, mark != before)
-
     def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
         commit = self._wal.commit(frames)
-        pages, notes = commit.pages, self._notes(self._call_outcomes or executions)
+        pages, notes = commit.pages, self._notes(self._given_outcomes or executions)
         made: list[NewChunk] = []
         made_bytes = 0
         for one in self._writer.write(commit.page_size, commit.database_pages, pages, self._wal.read, notes):

@@ -16,6 +16,7 @@ from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.idempotency import is_settled
 from raylite.actors.writer.jobs import JobGroup, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
@@ -144,7 +145,7 @@ class CallGroup(JobGroup):
         return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin(self) -> Error | None:
-        error = self._file.step(self._query(Mode.BATCH, (), 0)).error
+        error = self._file.run_step(self._query(Mode.BATCH, (), 0)).error
         if error is not None:
             self._file.engine.roll_back()
         return error
@@ -162,8 +163,7 @@ class CallGroup(JobGroup):
         if has_written and not file.engine.is_open and not self._replay([one[1] for one in runs]):
             self.must_run_alone += [job for job, _, _ in runs]
             return
-        commit = self._query(Mode.COMMIT, (Statement("COMMIT"),), 1) if has_written else None
-        ran = file.commit_calls(commit, [one[1].call for one in runs], [_for_retries(one[2]) for one in runs])
+        ran = self._end_transaction(commit=has_written)
         if ran.execution.error is None:
             for job, _, execution in runs:
                 committed = ran.committed and (execution.wrote or job.query.repeated)
@@ -172,6 +172,21 @@ class CallGroup(JobGroup):
             self.finished.append((runs[0][0], ran))
         else:
             self.must_run_alone += [job for job, _, _ in runs]
+
+    def _end_transaction(self, *, commit: bool) -> Ran:
+        """Commit or roll back. The log entry holds the outcomes of the calls."""
+        file, before, error = self._file, self._file.tail, None
+        calls, outcomes = [one[1].call for one in self._runs], [_for_retries(one[2]) for one in self._runs]
+        with file.storing_outcomes(calls, outcomes):
+            if commit:
+                error = file.run_step(self._query(Mode.COMMIT, (Statement("COMMIT"),), 1)).error
+            file.engine.roll_back()
+        if file.tail != before:  # any error came after the commit
+            error = None
+        elif error is None and calls[0].repeated and (outcomes[0].error is None or is_settled(outcomes[0])):
+            # A retry runs alone. Its outcome is stored even if it only read, because a late attempt could write.
+            file.store_outcome(calls[0], outcomes[0])
+        return file.result_of(Execution([], False, error), before)
 
     def _replay(self, runs: Sequence[CallRun]) -> bool:
         """Repeat the SQL of calls in a new transaction. Return whether their functions would notice no difference."""

@@ -172,7 +172,7 @@ class CallRun:
             call.database, step.mode, step.statements, "", seconds, number=call.number, transaction=TRANSACTION,
             step=1, recalls=step.recalls,
         )  # fmt: skip
-        execution = self._file.step(query, self._refusal)
+        execution = self._file.run_step(query, self._refusal)
         if self._file.engine.is_open:
             self.recording.add(query, execution)
         if (error := execution.error) is None:
