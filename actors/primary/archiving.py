@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cold import pools, timeline
-from raylite.actors.cold.access import Access, Worker, as_problem
+from raylite.actors.cold.access import Access, Worker
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.past import Past, copied, verify
@@ -43,8 +43,6 @@ from raylite.policies.errors import Corrupt, Error, NotAllowed, Overloaded
 from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
-
-__all__ = ["Archiving", "CommittedLog", "as_problem"]
 
 _TRIM_BACKOFF: Final = 4
 """The growth of the interval between repeats of a compaction request.

@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from raylite.actors.cold.access import as_problem
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
@@ -19,18 +20,19 @@ from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.features.vectors.indexing import VectorIndexing
 from raylite.actors.hosting import Hosting
-from raylite.actors.platform.machine import boottime, token_hex, wall_us
+from raylite.actors.platform.machine import boottime, token_hex, wall, wall_us
 from raylite.actors.platform.shutdown import Shutdown
-from raylite.actors.primary.archiving import Archiving, CommittedLog, as_problem
+from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.primary.duties import Duties
 from raylite.actors.primary.hibernation import RestartTimer, ask_for_rest, checkpoint, is_settled
-from raylite.actors.primary.members import Finding
+from raylite.actors.primary.members import Finding, Rejoining, Replacing
 from raylite.actors.primary.opening import Opening
 from raylite.actors.primary.past import PrimaryPast
-from raylite.actors.primary.replay import advance_by, bring_up
+from raylite.actors.primary.replay import Advance, bring_up
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import Resolution
+from raylite.actors.primary.restore_check import RestoreCheck
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.scheduler.cursors import Cursors
@@ -88,7 +90,8 @@ class Primary(Service):
         self._transfers: PrimaryTransfers | None = None
         self._calls: Calls | None = None
         self._cursors: Cursors | None = None
-        self._duties: Duties | None = None
+        self._replacing: Replacing | None = None
+        self._restore_check: RestoreCheck | None = None
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._problem = 0.0, ""
@@ -210,12 +213,13 @@ class Primary(Service):
             self.replicator.core if self.replicator else None,
             self._file.wal_bytes if self._file else 0,
             self.archiving.state() if self.archiving else None,
-            self._duties.verified_seconds if self._duties else None,
+            self._restore_check.age_seconds if self._restore_check else None,
             [
                 *self.port_problems(),
                 as_problem(full) if full else "",
                 self._problem,
-                *(self._duties.problems if self._duties else []),
+                self._replacing.problem if self._replacing else "",
+                self._restore_check.problem if self._restore_check else "",
             ],
             self.idleness.seconds,
             self.served.work,
@@ -258,9 +262,9 @@ class Primary(Service):
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """See `Replacing.replace`."""
         await self._opening.wait()
-        if self._duties is None:
+        if self._replacing is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._duties.replacing.replace(follower, other)
+        return await self._replacing.replace(follower, other)
 
     async def current_members(self) -> tuple[str, ...]:
         """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
@@ -337,8 +341,9 @@ class Primary(Service):
     async def verify(self, database_id: str) -> Verified:
         """See `PrimaryPast.verify`."""
         found = await self.past.of(database_id).verify()
-        if self._duties is not None:
-            await self._duties.verified(found)
+        if self._restore_check is not None:
+            with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
+                await self._restore_check.passed(found)
         return found
 
     # The reign
@@ -382,7 +387,7 @@ class Primary(Service):
         assert self.replicator is not None, "the relay asks for the replay"
         assert self._writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.replicator.read, committed=True)
-        advance = advance_by(self.settings, database_id, position)
+        advance = Advance(self.settings, database_id, position)
         replay = partial(bring_up, read, advance, self._directory, database_id, position)
         generation, self._file = await open_file(
             self.name, replay, partial(self._create_file, self._writer), self._workers, self._opening.failed
@@ -424,11 +429,21 @@ class Primary(Service):
         self._opened_at = boottime()
         self.replicator.replayed()
         self._opening.succeeded(self._dispatcher)
-        self._duties = Duties(self, self.registrar(), self.replicator, self.config.members)
+        self._start_background_tasks(self.replicator, self._directory)
+        await self.on_open()
+
+    def _start_background_tasks(self, replicator: Replicator, directory: Directory) -> None:
+        """Start follower repair, the spare process, uploads and restore checks."""
+        registered = self.config.members if self.is_guest else None
+        self._replacing = Replacing(replicator, self.registrar(), self.ask_once, registered)
+        self.hold(Rejoining(replicator).run())
+        self.hold(self._replacing.run())
+        if not self.is_guest:
+            self.hold(self.around.keep_spare(self.path("spare")))
         if self.archiving is not None:
             self.hold(self.archiving.run(self.past.take))
-            self._duties.start_restore_checks(self.past.verify, self._directory.path)
-        await self.on_open()
+            self._restore_check = RestoreCheck(self.past.verify, directory.path / "drill", wall)
+            self.hold(self._restore_check.run())
 
     def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
         return PrimaryFile(
@@ -467,7 +482,9 @@ class Primary(Service):
         leader = self._leader()
         if not idle_seconds:
             return (
-                await self._last_upload(leader) if leader is not None and self._duties is not None else None
+                await self._last_upload(leader)
+                if leader is not None and self._replacing is not None
+                else None
             )
         if leader is None or self.idleness.seconds < idle_seconds:
             return None

@@ -52,11 +52,6 @@ class Advance:
         return future.result()
 
 
-def advance_by(settings: Settings, database_id: str, until: Bookmark) -> Advance:
-    """Return the `Advance` for a database."""
-    return Advance(settings, database_id, until)
-
-
 async def bring_up(
     read: Read, advance: Advance, directory: Directory, database_id: str, position: Bookmark
 ) -> Generation:

@@ -13,7 +13,7 @@ from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.replay import advance_by, bring_up
+from raylite.actors.primary.replay import Advance, bring_up
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
@@ -135,7 +135,7 @@ class Resolution:
         with full_as_error(folder):
             directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)
             try:
-                advance = advance_by(self._service.settings, held.database, held.tail)
+                advance = Advance(self._service.settings, held.database, held.tail)
                 generation = await bring_up(read, advance, directory, held.database, held.tail)
                 await threads.run(_move_durably, generation.database, target)
             finally:

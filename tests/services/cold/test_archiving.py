@@ -18,7 +18,8 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
-from raylite.actors.primary.archiving import Archiving, CommittedLog
+from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.engine import Engine
