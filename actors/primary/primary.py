@@ -1,4 +1,7 @@
-"""The primary of one database: queries in, entries out, answers once confirmed (docs/internals/architecture.md)."""
+"""The primary of one database. It assembles the query path, the features, replication and cold storage.
+
+See docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,7 @@ from raylite.policies.system import PrimaryConfig, Settings, copy_directory, pri
 
 
 class Primary(Service):
-    """One database's primary, from its start until it is fenced or stopped: one reign."""
+    """One database's primary for one epoch, from its start until it is fenced or stopped."""
 
     def __init__(
         self, config: PrimaryConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
@@ -118,7 +121,7 @@ class Primary(Service):
     def handle(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
-        """Queries, and replicas that ask for the stream; raises `NotPrimary` for another database of this name."""
+        """Handle a request from a client or replica. Raises `NotPrimary` if it is for another database of this name."""
         match payload:
             case Query():
                 if payload.watch is not None:
@@ -160,7 +163,7 @@ class Primary(Service):
         return self.watchers.submit(query, watch)
 
     def _progress(self) -> tuple[Bookmark, History]:
-        """See `watchers.Progress`."""
+        """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
         position, history = self.position, self.replicator.core.history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
             raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
@@ -170,7 +173,7 @@ class Primary(Service):
         self, dispatcher: Dispatcher, query: Query, caller: Connection | None
     ) -> Later[Answer | Failure]:
         """Submit a guest's query. The lease for a read is renewed while the read runs."""
-        assert self.replicator is not None, "the dispatcher is created after the relay"
+        assert self.replicator is not None, "the dispatcher is created after the replicator"
         if query.only_reads or query.expect_read:
             self.replicator.renew()
         try:
@@ -180,17 +183,17 @@ class Primary(Service):
             raise
 
     async def up(self) -> None:
-        """Returns once it has opened its database, or cannot for now, or after a while."""
+        """Return once the database is open, an attempt to open it has failed, or `START_SECONDS` have passed."""
         await self._opening.wait()
 
     async def check(self) -> CopyCheck:
-        """This copy, read whole on the database's thread; raises `NotPrimary` before it is open."""
+        """Check the whole database file on the writer's thread. Raises `NotPrimary` before the database is open."""
         if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
         return await self._dispatcher.writer.maintain(partial(self._file.check, self.name, self.region))
 
     def under_way(self) -> Collection[tuple[Query, float]]:
-        """See `Service.under_way`."""
+        """Return the queries in progress, idle transactions and running cursors, each with its start time."""
         in_flight = self._dispatcher.in_flight if self._dispatcher else ()
         return (
             *self.idleness.queries.values(),
@@ -199,13 +202,13 @@ class Primary(Service):
         )
 
     async def cancel(self, number: int) -> None:
-        """See `Service.cancel`. A transaction that waits for its caller has a number, too."""
+        """Cancel the query with this number, or roll back the idle transaction that it began."""
         await super().cancel(number)
         if self._dispatcher is not None:
             self._dispatcher.transactions.cancel(number)
 
     async def status(self) -> ActorStatus:
-        """How this primary is."""
+        """Return the primary's state and problems."""
         full = self._dispatcher.checkpointer.full if self._dispatcher else self._opening.problem
         found = primary_status(
             self.name,
@@ -228,7 +231,7 @@ class Primary(Service):
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.under_way()))
 
     async def _query(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
-        """The answer to what comes before this reign is open, or is of the past."""
+        """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
         with self.idleness.ended(query):
             await self._opening.wait(min(query.seconds, limits.OPENING_SECONDS))
@@ -244,7 +247,7 @@ class Primary(Service):
         return await self._opening.ask(query, boottime() - began, caller)
 
     async def _locate(self, position: Bookmark) -> m.Chunks | m.Missing | None:
-        """Answer a starting replica: None if the log has this entry, else what the followers hold instead."""
+        """Respond to a starting replica: None if the log has this entry, else what the followers hold instead."""
         if self.replicator is None or not await self.replicator.has_lease():
             raise NotPrimary(self.config.database, self._epoch())
         return (
@@ -254,13 +257,13 @@ class Primary(Service):
         )
 
     def registrar(self) -> Registrar:
-        """The registry, which may be this very actor."""
+        """Return the client of the registry. The catalogue's primary overrides this, because it is the registry."""
         return self.around.registrar
 
     # Inspection and repair, for the registry and for operators
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
-        """See `Replacing.replace`."""
+        """Replace a follower, and return the name of the new one. See `Replacing.replace`."""
         await self._opening.wait()
         if self._replacing is None:
             raise NotPrimary(self.config.database, 0)
@@ -279,7 +282,7 @@ class Primary(Service):
         return tuple(one.follower for one in leader.members.current)
 
     async def flush(self) -> None:
-        """Return once cold storage holds every confirmed entry, or at once if cold storage is off.
+        """Return once cold storage holds every committed entry, or at once if cold storage is off.
 
         Raises `NotPrimary` if this primary does not open, and `Unreachable` if the upload fails or times out.
         """
@@ -292,7 +295,7 @@ class Primary(Service):
         await self.archiving.flush(leader.committed)
 
     async def resolve_followers(self, others: Sequence[str]) -> list[str]:
-        """Accept the loss of confirmed entries that this primary's log lacks. See `Resolution`."""
+        """Accept the loss of committed entries that this primary's log lacks. See `Resolution`."""
         if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
         resolution = Resolution(self, self.replicator)
@@ -315,38 +318,38 @@ class Primary(Service):
     # Time travel. These methods raise `DatabaseNotFound` if the name now belongs to a database with another id.
 
     async def moment(self, database_id: str, time_us: int) -> str:
-        """See `Archiving.moment`."""
+        """Return the bookmark of the database's state at a Unix time in microseconds."""
         return await self.past.of(database_id).moment(time_us)
 
     async def span(self, database_id: str) -> TimeSpan:
-        """See `Archiving.span`."""
+        """Return the range of history that can be read."""
         return await self.past.of(database_id).span()
 
     async def prepare(self, database_id: str, bookmark: str) -> None:
-        """See `PrimaryPast.prepare`."""
+        """Load the state at a bookmark into this node's cache, ahead of a read or restore."""
         await self.past.of(database_id).prepare(bookmark)
 
     async def restore(self, database_id: str, bookmark: str) -> Restored:
-        """See `PrimaryPast.restore`."""
+        """Restore the database to its state at a bookmark, as one new log entry."""
         return await self.past.of(database_id).restore(bookmark)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
-        """The id of a fork, and what it begins with; another one at each call, for what is now is soon another entry.
+        """Create a fork in cold storage, and return its id and its origin. See `PrimaryPast.fork`.
 
-        See `PrimaryPast.fork`.
+        Each call chooses a new id, because a repeated fork of the current state may start at another entry.
         """
         fork_id = token_hex(16)
         return fork_id, await self.past.of(database_id).fork(fork_id, bookmark)
 
     async def verify(self, database_id: str) -> Verified:
-        """See `PrimaryPast.verify`."""
+        """Compare the database with a restore from cold storage. This counts as the periodic restore check."""
         found = await self.past.of(database_id).verify()
         if self._restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
                 await self._restore_check.passed(found)
         return found
 
-    # The reign
+    # Lifecycle
 
     async def _start(self) -> None:
         config = self.config
@@ -367,24 +370,24 @@ class Primary(Service):
         self.hold(Finding(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: Adopted) -> None:
-        """A quorum promised: the reign's first entry goes behind what was adopted."""
+        """Append the epoch's first entry to the adopted log, after a quorum has accepted this primary."""
         self._writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
         self._commit([self._writer.empty()])
 
     def _time_us(self) -> int:
-        """The time by which this reign dates its entries: that of most of its followers."""
+        """Return the timestamp for new log entries, from the clock on which most followers agree."""
         leader = self.replicator.core.leader if self.replicator else None
         clock_us = leader.clock_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
     def replay(self, position: Bookmark) -> None:
-        """The first entry is confirmed, and so is all before it: open the copy there."""
+        """Open the database file at the epoch's first entry, which is now committed with all entries before it."""
         self.hold(self._open(position))
 
     async def _open(self, position: Bookmark) -> None:
         assert self._directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
-        assert self.replicator is not None, "the relay asks for the replay"
+        assert self.replicator is not None, "the replicator asks for the replay"
         assert self._writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.replicator.read, committed=True)
         advance = Advance(self.settings, database_id, position)
@@ -464,19 +467,28 @@ class Primary(Service):
         self.around.crash(error)
 
     async def on_open(self) -> None:
-        """Called once queries can run."""
+        """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of idle guests from their host
             self.hold(ask_for_rest(self.idleness, self.registrar(), self.config.database_id, seconds))
 
     async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
-        """Gives the reign up if nobody has asked for anything for so long: returns its members, None if it goes on.
+        """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.
 
-        idle_seconds: 0 if the database is to be deleted: whoever uses it, it takes no more queries from here on.
-        It is to be ended then; if nobody does that, it starts anew after a while. All that is confirmed is in cold
-        storage, if there is any. trims: followers forget that at once, for the next reign may be far away; otherwise
-        they do after a while, so that copies that start soon find it with them. Raises `DatabaseNotFound` if this is
-        another database's primary by now.
+        The registry must then end the primary. If it does not, the primary restarts after a while.
+
+        Args:
+            database_id: The database's id.
+            idle_seconds: Stop only if the database has been idle this long. With 0, for a deletion, stop even if it is
+                in use.
+            trims: Have the followers compact their logs at once, because the next primary may not start for long.
+                Otherwise they compact later, so that an actor that starts soon still finds the entries.
+
+        Returns:
+            The membership, or None if the primary continues to serve.
+
+        Raises:
+            DatabaseNotFound: This primary belongs to a database with another id.
         """
         self.past.of(database_id)
         leader = self._leader()
@@ -504,7 +516,7 @@ class Primary(Service):
         return leader.members
 
     async def _last_upload(self, leader: Leader) -> Members:
-        """Answers nobody any more; returns once cold storage has all that was acknowledged, raises `Unreachable`."""
+        """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
         self._opening.never()
         self._stop_queries()
         self._restart.start()
@@ -513,7 +525,7 @@ class Primary(Service):
         return leader.members
 
     def propose(self, members: Members) -> None:
-        """Makes a members entry in the log's order, on the thread that makes all others."""
+        """Have the writer create an entry that changes the membership, so that it is in order with all other entries."""
         assert self._file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
         self.hold(self._propose(self._dispatcher.writer, self._file, members))
@@ -523,7 +535,7 @@ class Primary(Service):
             await writer.maintain(partial(file.members, members))
 
     def committed(self) -> None:
-        """More is confirmed: what has gathered may run, and it is a moment to checkpoint."""
+        """Tell the parts that wait for commits: the writer, the checkpointer, uploads and live queries."""
         if self.replicator is not None:
             self._hand_over.regulate(self.replicator.core.leader)
         if self._dispatcher is not None:
@@ -534,7 +546,7 @@ class Primary(Service):
             self.watchers.committed()
 
     def fenced(self, epoch: int) -> None:
-        """Another primary reigns: this process goes, and does not come back by itself."""
+        """Terminate this actor without a restart, because another primary has taken over."""
         self._opening.never()
         self.around.leave()
 
@@ -551,11 +563,11 @@ class Primary(Service):
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
 
     async def drain(self, seconds: float, force: bool = False) -> bool:
-        """Prepare for a move. See `Dispatcher.drain`."""
+        """Reject new queries and wait for running ones, before a move. See `Dispatcher.drain`."""
         return await self._opening.drain(seconds, force)
 
     def fence(self) -> None:
-        """See `Service.fence`."""
+        """Stop serving and replicating at once. See `Service.fence`."""
         self._hand_over.close()
         self._opening.never()
         self._accepts_queries = False
