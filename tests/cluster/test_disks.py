@@ -225,14 +225,15 @@ def test_a_damaged_follower_is_asked_for_nothing(database: raylite.Database, dis
     """A new replica and a new primary are filled from followers: none gets a byte of what was damaged."""
     folders = {index: disks[0].path.parent / str(index) for index in (3, 4)}
     write_marked(database, "another text of its own", *folders.values())
-    for index, folder in folders.items():
-        with dead(index, folder):
+    with contextlib.ExitStack() as stack:  # both return at once, or the first is repaired before anyone looks
+        for index, folder in folders.items():
+            stack.enter_context(dead(index, folder))
             assert flip(folder, b"another text of its own")
 
     async def case() -> None:
+        lost = [f"follower:{index} has lost its log of this database" for index in folders]
+        await asyncio.gather(*(says(f"primary:{database.name}", text, 60) for text in lost))
         here = await raylite.connect_async(database.name)
-        for index in (3, 4):
-            await says(f"primary:{database.name}", f"follower:{index} has lost its log of this database")
         for actor in (f"primary:{database.name}", f"replica:{database.name}:weur"):
             await send(actor, signal.SIGKILL)
         await reads(here, "SELECT a FROM marked", "another text of its own")
