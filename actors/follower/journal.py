@@ -32,9 +32,9 @@ from raylite.actors.follower.records import (
     decode_head,
     take_apart,
 )
+from raylite.actors.follower.recovered_log import Recovered
 from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
 from raylite.actors.follower.segment import FIRST, Header, OpenSegment
-from raylite.actors.follower.state import Recovered
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.storage.files import Files, RealFiles

@@ -32,8 +32,8 @@ from raylite.actors.follower.records import (
     decode_head,
     take_apart,
 )
+from raylite.actors.follower.recovered_log import Recovered
 from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, path_of
-from raylite.actors.follower.state import Recovered
 from raylite.actors.storage.files import Files
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt

@@ -16,7 +16,7 @@ from raylite.actors.core.log_index import Location
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, decode, first_needed
 from raylite.actors.follower.records import StoreJoined
-from raylite.actors.follower.state import Recovered
+from raylite.actors.follower.recovered_log import Recovered
 from raylite.policies.errors import Corrupt
 
 DIRECTORY = Path("/journal")

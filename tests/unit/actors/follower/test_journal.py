@@ -27,8 +27,8 @@ from raylite.actors.core.log_index import Base, Location
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import Owner
 from raylite.actors.follower.records import Record, StoreJoined, take_apart
+from raylite.actors.follower.recovered_log import Recovered
 from raylite.actors.follower.segment import numbers
-from raylite.actors.follower.state import Recovered
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable

@@ -18,7 +18,7 @@ from raylite.actors.core.log_index import Location
 from raylite.actors.follower.checkpoint import Checkpoint, first_needed
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import Record
-from raylite.actors.follower.state import Recovered
+from raylite.actors.follower.recovered_log import Recovered
 from raylite.policies.errors import StorageFailed, StorageFull
 
 
