@@ -22,7 +22,7 @@ from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store, fetch_small
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import RECOVERY_EPOCHS
@@ -151,10 +151,10 @@ def begin_again(archive: Archive, rebuilt: Rebuilt, run: Run) -> None:
     archive.upload(after, [made.source])
 
 
-def rebuilt_base(rebuilt: Rebuilt, members: Members) -> Base:
+def rebuilt_base(rebuilt: Rebuilt, members: Members) -> LogBase:
     """Return the base of the followers' new logs, which start after the recovery entry."""
     position = _first(rebuilt).position
-    return Base(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
+    return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
 def history_of(archive: Archive) -> History | None:

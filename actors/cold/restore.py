@@ -20,9 +20,9 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import Running
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_chunk
-from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, notes_of, runs
+from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, notes_of, page_runs
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.core.log_index import note_epoch
+from raylite.actors.core.log_index import record_epoch
 from raylite.actors.platform import machine
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -151,7 +151,7 @@ class _Writing:
             raise Corrupt("cold storage", where, error.reason) from error
         if pages.numbers and header.page_size != PAGE_SIZE:
             raise Corrupt("cold storage", where, f"log entry {chunk.position} has an unexpected page size")
-        for number, contents in runs(pages):
+        for number, contents in page_runs(pages):
             self._files.pwrite(self._descriptor, contents, (number - 1) * PAGE_SIZE)
         if header.last and header.database_pages:
             self._pages = header.database_pages
@@ -166,7 +166,7 @@ class _Writing:
         self._keys.add(chunk.position.sequence, note)
         self._time_us = chunk.time_us
         if not self._epochs or self._epochs[-1][0] != chunk.position.epoch:
-            note_epoch(self._epochs, chunk.position)
+            record_epoch(self._epochs, chunk.position)
         self._members = chunk.members or self._members
 
     def _check(self) -> None:

@@ -11,10 +11,10 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.core.progress import Peer, State
 from raylite.actors.core.quorum import CommitIndex
-from raylite.actors.core.sending import Ship, Shipping
+from raylite.actors.core.sending import AppendSender, Ship
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
@@ -44,29 +44,29 @@ class Rebase(msgspec.Struct, frozen=True):
 
     peer: str
     number: int
-    base: Base
+    base: LogBase
 
 
-class CatchingUp:
+class CatchUp:
     """Chooses the follower to read from, and checks which of its chunks are safe to forward."""
 
     def __init__(
-        self, window: Window, peers: dict[str, Peer], commit_index: CommitIndex, shipping: Shipping
+        self, window: Window, peers: dict[str, Peer], commit_index: CommitIndex, sender: AppendSender
     ) -> None:
         self._window, self._peers = window, peers
-        self._commit_index, self._shipping = commit_index, shipping
+        self._commit_index, self._sender = commit_index, sender
 
     def begin(self, peer: Peer, after: Bookmark, now: float) -> list[Fetch]:
         """Fetch the chunks that follow `after` for this peer. If there is no source, the next tick retries."""
         peer.catch_up(after, now)
-        peer.agreed = self._window.start
-        source = None if peer.full else self._choose_source(peer, after)
+        peer.matched = self._window.start
+        source = None if peer.disk_full else self._choose_source(peer, after)
         if source is None:
             peer.stall()
             return []
         return [Fetch(peer.id, source, after)]
 
-    def begin_behind_window(self, now: float) -> list[Fetch]:
+    def begin_for_lagging_peers(self, now: float) -> list[Fetch]:
         """Start a catch-up for each streaming peer whose next chunk has left the window."""
         behind = [
             peer
@@ -75,7 +75,7 @@ class CatchingUp:
         ]
         return [fetch for peer in behind for fetch in self.begin(peer, peer.next_position, now)]
 
-    def go_on(self, peer: Peer, reply: m.Appended, now: float) -> list[Fetch]:
+    def on_appended(self, peer: Peer, reply: m.Appended, now: float) -> list[Fetch]:
         """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
         probed = peer.state is State.PROBING and peer.expects(reply.number)
         if probed or (peer.state is State.CATCHING_UP and reply.position == peer.sent):
@@ -85,35 +85,36 @@ class CatchingUp:
     def forward(self, peer: Peer, reply: m.Chunks, chunks: Sequence[Chunk], now: float) -> list[Forward]:
         """Forward the fetched chunks that are known to belong to this leader's log."""
         count = next(
-            (i for i, chunk in enumerate(chunks) if not self.is_own(chunk.position, peer.agreed)), len(chunks)
+            (i for i, chunk in enumerate(chunks) if not self.is_in_own_log(chunk.position, peer.matched)),
+            len(chunks),
         )
         if count == 0:
             peer.stall()
             return []
-        self._shipping.number += 1
-        number, position = self._shipping.number, chunks[count - 1].position
-        peer.sends_fetched(number, position, now)
-        mark = self._mark(chunks[:count])
-        return [Forward(peer.id, number, reply.after, reply.chunks[:count], position, mark)]
+        self._sender.number += 1
+        number, position = self._sender.number, chunks[count - 1].position
+        peer.record_forward(number, position, now)
+        commit_position = self._commit_position_for(chunks[:count])
+        return [Forward(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
 
-    def rebase(self, peer: Peer, base: Base, now: float) -> list[Rebase]:
+    def rebase(self, peer: Peer, base: LogBase, now: float) -> list[Rebase]:
         """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
-        self._shipping.number += 1
-        peer.sends_fetched(self._shipping.number, base.position, now)
-        return [Rebase(peer.id, self._shipping.number, base)]
+        self._sender.number += 1
+        peer.record_forward(self._sender.number, base.position, now)
+        return [Rebase(peer.id, self._sender.number, base)]
 
     def rebased(self, peer: Peer, reply: m.Rebased, now: float) -> Sequence[Fetch | Ship]:
         """Continue with the entries after the peer's new base, if there are any."""
         if peer.state is not State.CATCHING_UP or not peer.expects(reply.number):
             return []
-        peer.heard(now)
+        peer.record_reply(now)
         ordinal = self._window.find(reply.position)
         if ordinal is None:
             return self.begin(peer, reply.position, now)
         peer.stream_from(ordinal, reply.position)
-        return self._shipping.push(peer, now)
+        return self._sender.send_or_heartbeat(peer, now)
 
-    def _mark(self, chunks: Sequence[Chunk]) -> Bookmark:
+    def _commit_position_for(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
         committed = self._commit_index.position
         whole = next((chunk.position for chunk in reversed(chunks) if chunk.last), committed)
@@ -130,9 +131,9 @@ class CatchingUp:
             and one.acked >= needed
             and one.state is State.STREAMING
         ]
-        return sources[self._shipping.number % len(sources)] if sources else None
+        return sources[self._sender.number % len(sources)] if sources else None
 
-    def is_own(self, position: Bookmark, agreed: Bookmark) -> bool:
+    def is_in_own_log(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a follower's position is certainly in this log. The two logs match up to `matched`."""
-        before = (position.epoch, position.sequence) <= (agreed.epoch, agreed.sequence)
+        before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
         return before or self._window.find(position) is not None

@@ -39,7 +39,7 @@ class Kind(enum.IntEnum):
 _KINDS = {int(kind): kind for kind in Kind}
 
 
-class Header(msgspec.Struct, frozen=True):
+class ChunkHeader(msgspec.Struct, frozen=True):
     """The header of a log chunk.
 
     Attributes:
@@ -75,14 +75,14 @@ class Chunk(msgspec.Struct, frozen=True):
     members: Members | None = None
 
 
-class Pages(msgspec.Struct, frozen=True):
+class ChunkPages(msgspec.Struct, frozen=True):
     """The pages of one chunk: their page numbers (from 1), and their contents in the same order."""
 
     numbers: Sequence[int]
     contents: Sequence[bytes | memoryview]
 
 
-def encode(header: Header, pages: Pages) -> bytes:
+def encode(header: ChunkHeader, pages: ChunkPages) -> bytes:
     """Encode a log chunk."""
     count = len(pages.numbers)
     head = _HEADER.pack(
@@ -92,7 +92,7 @@ def encode(header: Header, pages: Pages) -> bytes:
     return b"".join((head, header.extra, struct.pack(f">{count}I", *pages.numbers), *pages.contents))
 
 
-def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
+def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     """Return a chunk's header and page count. Raise `Corrupt` unless `encode` could have written the bytes."""
     if len(encoded) < _HEADER.size:
         raise Corrupt(
@@ -104,7 +104,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
         _HEADER.unpack_from(encoded)
     )
     if not 1 <= version <= VERSION or kind not in _KINDS or flags & ~_LAST or zero:
-        where = _where(epoch, sequence, number)
+        where = _describe_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
             where,
@@ -112,14 +112,14 @@ def decode_header(encoded: bytes | memoryview) -> tuple[Header, int]:
         )
     expected = _HEADER.size + extra + count * (4 + page_size)
     if len(encoded) != expected:
-        where = _where(epoch, sequence, number)
+        where = _describe_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
             where,
             f"the chunk has {len(encoded)} bytes, but its header says {expected}",
         )
     blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
-    header = Header(
+    header = ChunkHeader(
         _KINDS[kind],
         flags == _LAST,
         epoch,
@@ -144,11 +144,11 @@ def check_version(encoded: bytes | memoryview, what: str) -> None:
         check_stored(what, encoded[0], VERSION)
 
 
-def _where(epoch: int, sequence: int, number: int) -> str:
+def _describe_location(epoch: int, sequence: int, number: int) -> str:
     return f"epoch {epoch}, sequence {sequence}, chunk {number}"
 
 
-def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
+def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     """Return a chunk's header and pages, or raise `Corrupt`. The page contents are views into `encoded`.
 
     The page numbers are checked to ascend and to lie within the database, so the caller can write each page at its
@@ -159,7 +159,7 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
     first = _HEADER.size + len(header.extra)
     numbers = struct.unpack_from(f">{count}I", view, first)
     if not all(one < other for one, other in pairwise((0, *numbers, header.database_pages + 1))):
-        where = _where(header.epoch, header.sequence, header.number)
+        where = _describe_location(header.epoch, header.sequence, header.number)
         raise Corrupt(
             "a chunk of a log entry",
             where,
@@ -167,10 +167,12 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[Header, Pages]:
         )
     first += 4 * count
     size = header.page_size
-    return header, Pages(numbers, [view[first + i * size : first + (i + 1) * size] for i in range(count)])
+    return header, ChunkPages(
+        numbers, [view[first + i * size : first + (i + 1) * size] for i in range(count)]
+    )
 
 
-def runs(pages: Pages) -> Iterator[tuple[int, bytes]]:
+def page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
     """Yield each run of consecutive pages as its first page number and its concatenated contents."""
     first = 0
     for end, number in enumerate(pages.numbers, 1):
@@ -179,7 +181,7 @@ def runs(pages: Pages) -> Iterator[tuple[int, bytes]]:
             first = end
 
 
-def notes_of(header: Header) -> bytes:
+def notes_of(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
     if header.kind is Kind.MEMBERS or not header.extra:
         return b""
@@ -204,12 +206,12 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
 
 def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
     """Return the metadata of the consecutive encoded chunks that follow `previous`. See `describe`."""
-    found: list[Chunk] = []
+    chunks: list[Chunk] = []
     for one in encoded:
         chunk = describe(previous, one)
-        found.append(chunk)
+        chunks.append(chunk)
         previous = chunk.position
-    return found
+    return chunks
 
 
 def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
@@ -222,7 +224,7 @@ def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
         )
 
 
-def count_same(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
+def common_prefix_length(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
     """Return the length of the common prefix of two chunk sequences that start at the same position."""
     count = 0
     for one, other in zip(mine, theirs, strict=False):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import VERSION, Chunk, Header, Kind, Pages, encode, encode_members
+from raylite.actors.core.chunk import VERSION, Chunk, ChunkHeader, ChunkPages, Kind, encode, encode_members
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.limits import CHUNK_BYTES, CLOCK_SECONDS
 from raylite.policies.quorum import Members
@@ -15,14 +15,14 @@ from raylite.policies.quorum import Members
 class Span(msgspec.Struct, frozen=True):
     """A chunk whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
 
-    header: Header
+    header: ChunkHeader
     numbers: Sequence[int]
     frames: Sequence[int]
     read: Callable[[int], bytes]
 
     def load(self) -> bytes:
         """Read the pages from the WAL and return the encoded chunk."""
-        return encode(self.header, Pages(self.numbers, [self.read(frame) for frame in self.frames]))
+        return encode(self.header, ChunkPages(self.numbers, [self.read(frame) for frame in self.frames]))
 
 
 class NewChunk(Chunk, frozen=True, kw_only=True):
@@ -49,15 +49,15 @@ class EntryWriter:
         self.epoch, self.tail, self.whole = epoch, tail, tail
         self._last_us = tail_us
         self._clock_us = clock_us
-        self._shown_us = 0
+        self._last_reading_us = 0
 
-    def empty(self, notes: bytes = b"", version: int = VERSION) -> NewChunk:
+    def empty(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
         """Create an entry without pages: the first of an epoch, or one that only logs idempotency keys."""
-        return self._special(Kind.EMPTY, notes, None, version)
+        return self._entry_without_pages(Kind.EMPTY, outcomes, None, version)
 
     def members(self, members: Members) -> NewChunk:
         """Create an entry that changes the membership."""
-        return self._special(Kind.MEMBERS, encode_members(members), members)
+        return self._entry_without_pages(Kind.MEMBERS, encode_members(members), members)
 
     def write(
         self,
@@ -65,7 +65,7 @@ class EntryWriter:
         database_pages: int,
         pages: Sequence[tuple[int, int]],
         read: Callable[[int], bytes],
-        notes: bytes = b"",
+        outcomes: bytes = b"",
     ) -> Iterator[NewChunk]:
         """Yield the chunks of the log entry for one SQLite commit.
 
@@ -74,29 +74,33 @@ class EntryWriter:
             database_pages: The size of the database after the commit.
             pages: Pairs of a page number and its WAL frame, in ascending order of page number.
             read: Returns the page in a WAL frame.
-            notes: The encoded idempotency keys and outcomes of the commit's writes. The last chunk carries them.
+            outcomes: The encoded idempotency keys and outcomes of the commit's writes. The last chunk carries them.
         """
         per_chunk = max(1, CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)
-        sequence, time_us = self.tail.sequence + 1, self._time()
+        sequence, time_us = self.tail.sequence + 1, self._timestamp_us()
         for number in range(count):
             part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
-            header = Header(
+            header = ChunkHeader(
                 Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
-                notes if last else b"",
+                outcomes if last else b"",
             )  # fmt: skip
             span = Span(header, [page for page, _ in part], [frame for _, frame in part], read)
             encoded = span.load()
-            yield self._made(header, encoded, None, encoded if count == 1 else span)
+            yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
-    def _special(self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION) -> NewChunk:
-        header = Header(kind, True, self.epoch, self.tail.sequence + 1, 0, self._time(), 0, 0, extra, version)
-        encoded = encode(header, Pages((), ()))
-        return self._made(header, encoded, members, encoded)
+    def _entry_without_pages(
+        self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION
+    ) -> NewChunk:
+        header = ChunkHeader(
+            kind, True, self.epoch, self.tail.sequence + 1, 0, self._timestamp_us(), 0, 0, extra, version
+        )
+        encoded = encode(header, ChunkPages((), ()))
+        return self._add_chunk(header, encoded, members, encoded)
 
-    def _made(
-        self, header: Header, encoded: bytes, members: Members | None, source: bytes | Span
+    def _add_chunk(
+        self, header: ChunkHeader, encoded: bytes, members: Members | None, source: bytes | Span
     ) -> NewChunk:
         digest = extend(self.tail.digest, encoded)
         self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
@@ -113,9 +117,9 @@ class EntryWriter:
             source=source,
         )
 
-    def _time(self) -> int:
-        shows = self._clock_us()
-        was_set_back = shows < self._shown_us - CLOCK_SECONDS * 1e6 / 2
-        self._shown_us = shows
-        self._last_us = shows if was_set_back else max(self._last_us, shows)
+    def _timestamp_us(self) -> int:
+        reading_us = self._clock_us()
+        was_set_back = reading_us < self._last_reading_us - CLOCK_SECONDS * 1e6 / 2
+        self._last_reading_us = reading_us
+        self._last_us = reading_us if was_set_back else max(self._last_us, reading_us)
         return self._last_us

@@ -15,8 +15,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk, check_end, describe_all
 from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import Store, StoreDropped, StoreGaveUp, StorePromise
-from raylite.actors.core.log_index import Location, LogIndex
+from raylite.actors.core.log_effects import Store, StoreDiscarded, StoreDropped, StorePromise
+from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Corrupt
@@ -29,18 +29,18 @@ class Reply(msgspec.Struct, frozen=True):
     message: m.FromFollower
 
 
-class Load(msgspec.Struct, frozen=True):
+class ReadIndexed(msgspec.Struct, frozen=True):
     """Read these chunks from their journal locations, and send them in order as a `Chunks` reply to `to`."""
 
     to: object
     after: Bookmark
     chunks: Sequence[Chunk]
-    locations: Sequence[Location]
+    locations: Sequence[RecordLocation]
     tail: Bookmark
     committed: Bookmark
 
 
-class Search(msgspec.Struct, frozen=True):
+class ReadUnindexed(msgspec.Struct, frozen=True):
     """Scan the journal for about `limit` bytes of unindexed chunks after `after`, and send them in reply to `to`."""
 
     to: object
@@ -50,10 +50,10 @@ class Search(msgspec.Struct, frozen=True):
     committed: Bookmark
 
 
-Effect = Store | Reply | Load | Search
+Effect = Store | Reply | ReadIndexed | ReadUnindexed
 
 
-def refusal_for_room(message: m.ToFollower) -> m.DiskFull | None:
+def disk_full_reply(message: m.ToFollower) -> m.DiskFull | None:
     """Return the reply to a request that a full disk keeps from being processed, if its type has such a reply."""
     match message:
         case m.Append() | m.Promise() | m.Rebase():
@@ -70,7 +70,7 @@ class FollowerLog:
     `Promised.unverified_seconds`).
 
     Attributes:
-        gave_up: The log was corrupt and has been discarded.
+        discarded: The log was corrupt and has been discarded.
         dropped: The database has been deleted.
         has_room: Whether the disk has free space, as reported to leaders. The caller sets it.
         wall_us: The follower's wall clock, as reported to leaders. The caller sets it.
@@ -82,18 +82,18 @@ class FollowerLog:
         self,
         database: str,
         incarnation: str,
-        held: HeldLog,
+        stored: HeldLog,
         *,
         promised: int = 0,
-        gave_up: bool = False,
+        discarded: bool = False,
         dropped: bool = False,
         recovered: bool = False,
         started: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        self.database, self.incarnation, self.held = database, incarnation, held
-        self.gave_up, self.dropped = gave_up, dropped
-        self.allegiance = Allegiance(promised, started, lease_seconds)
+        self.database, self.incarnation, self.stored = database, incarnation, stored
+        self.discarded, self.dropped = discarded, dropped
+        self.promise_state = PromiseState(promised, started, lease_seconds)
         self.has_room = True
         self.wall_us = 0
         self._on_demand = False
@@ -103,42 +103,42 @@ class FollowerLog:
     @property
     def index(self) -> LogIndex:
         """The in-memory index of the newest part of the log."""
-        return self.held.index
+        return self.stored.index
 
     @property
     def base(self) -> Bookmark:
         """The position after which the log starts."""
-        return self.held.base
+        return self.stored.base
 
     @property
     def committed(self) -> Bookmark:
         """The newest entry that this follower knows to be committed."""
-        return self.held.committed
+        return self.stored.committed
 
     @property
     def promised(self) -> int:
         """The highest epoch that this follower has promised."""
-        return self.allegiance.promised
+        return self.promise_state.promised
 
     def lease_seconds(self, now: float) -> float:
         """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
-        return self.allegiance.lease_seconds(now)
+        return self.promise_state.lease_seconds(now)
 
-    def missed_seconds(self, now: float) -> float:
+    def lease_overdue_seconds(self, now: float) -> float:
         """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count.
 
         A leader without periodic heartbeats is never missed.
         """
-        return 0.0 if self._on_demand else self.allegiance.missed_seconds(now)
+        return 0.0 if self._on_demand else self.promise_state.lease_overdue_seconds(now)
 
     @property
     def expects_heartbeats(self) -> bool:
-        """Whether `missed_seconds` can become positive without another message."""
-        return self.missed_seconds(math.inf) > 0
+        """Whether `lease_overdue_seconds` can become positive without another message."""
+        return self.lease_overdue_seconds(math.inf) > 0
 
-    def unled_seconds(self, now: float) -> float:
+    def leaderless_seconds(self, now: float) -> float:
         """Return the seconds since the last lease expired or the last `Join` arrived, whichever is later."""
-        return now - max(self.allegiance.leased_until, self._joined_at)
+        return now - max(self.promise_state.leased_until, self._joined_at)
 
     def receive(self, message: m.ToFollower, to: object, now: float) -> list[Effect]:
         """Handle the request `to` and return its effects. A malformed append raises `Corrupt` and changes nothing."""
@@ -147,15 +147,15 @@ class FollowerLog:
                 self._joined_at = now
                 return [self._joined(to)]
             case m.Inspect():
-                return [Reply(to, self._holding(now))]
+                return [Reply(to, self._status(now))]
             case m.Drop():
                 return self._drop(to, now)
-            case _ if not self._knows(message.incarnation):
-                return [Reply(to, self._unknown(getattr(message, "number", 0)))]
+            case _ if not self._has_log_for(message.incarnation):
+                return [Reply(to, self._no_such_log(getattr(message, "number", 0)))]
             case m.Bootstrap():
-                return self._found(message, to)
+                return self._bootstrap(message, to)
             case m.Promise():
-                return self._promise(Asked(message, to), now)
+                return self._promise(PendingPromise(message, to), now)
             case m.Append():
                 return self._append(message, to, now)
             case m.Read():
@@ -163,126 +163,128 @@ class FollowerLog:
             case m.Rebase():
                 return self._rebase(message, to)
             case m.Compact():
-                return [*self._trim(message), Reply(to, m.Compacted(self.database, self.base))]
+                return [*self._compact(message), Reply(to, m.Compacted(self.database, self.base))]
             case m.Release():
-                self.allegiance.release(message.epoch, now)
-                return [Reply(to, m.Released(self.database)), *self.tick(now)]
+                self.promise_state.release(message.epoch, now)
+                return [Reply(to, m.LeaseReleased(self.database)), *self.tick(now)]
 
     def conflicts_with(self, history: History) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
         own = History(self.committed, self.index.epochs)
         return history.contradicts(self.committed) or own.contradicts(history.end)
 
-    def joins_anew(self, message: m.Join) -> bool:
+    def needs_new_incarnation(self, message: m.Join) -> bool:
         """Return whether this `Join` needs a new incarnation, because the log is discarded or is to be replaced.
 
         A deleted database is never joined again.
         """
-        return not self.dropped and (self.gave_up or message.former == self.incarnation)
+        return not self.dropped and (self.discarded or message.former == self.incarnation)
 
     @property
-    def waits(self) -> bool:
+    def has_deferred_promise(self) -> bool:
         """Whether a promise request is waiting for the lease to expire. Only then does `tick` have work to do."""
-        return bool(self.allegiance.waiting)
+        return bool(self.promise_state.waiting)
 
     def tick(self, now: float) -> list[Effect]:
         """Answer the deferred promise requests if the lease has expired. Call this at least ten times per lease."""
-        return [effect for asked in self.allegiance.due(now) for effect in self._answer(asked, now)]
+        return [
+            effect for request in self.promise_state.due(now) for effect in self._answer_promise(request, now)
+        ]
 
     # Joining, bootstrapping and dropping
 
-    def _knows(self, incarnation: str) -> bool:
-        return incarnation == self.incarnation and not (self.gave_up or self.dropped)
+    def _has_log_for(self, incarnation: str) -> bool:
+        return incarnation == self.incarnation and not (self.discarded or self.dropped)
 
-    def _unknown(self, number: int) -> m.Unknown:
-        return m.Unknown(self.database, number, self.gave_up, self.dropped)
+    def _no_such_log(self, number: int) -> m.Unknown:
+        return m.Unknown(self.database, number, self.discarded, self.dropped)
 
     def _joined(self, to: object) -> Reply:
-        if not self._knows(self.incarnation):
-            return Reply(to, self._unknown(0))
+        if not self._has_log_for(self.incarnation):
+            return Reply(to, self._no_such_log(0))
         return Reply(to, m.Joined(self.database, self.incarnation))
 
-    def _holding(self, now: float) -> m.FromFollower:
+    def _status(self, now: float) -> m.FromFollower:
         members, tail, lease = self.index.members, self.index.tail, self.lease_seconds(now)
-        if members is None or not self._knows(self.incarnation):
-            return self._unknown(0)
+        if members is None or not self._has_log_for(self.incarnation):
+            return self._no_such_log(0)
         return m.Holding(self.database, self.incarnation, self.promised, tail, self.committed, members, lease)
 
     def _drop(self, to: object, now: float) -> list[Effect]:
         done = Reply(to, m.Dropped(self.database))
         if self.dropped:
             return [done]
-        self.dropped, self.gave_up = True, False
-        self.held.clear()
-        self.allegiance.end(now)
+        self.dropped, self.discarded = True, False
+        self.stored.clear()
+        self.promise_state.end(now)
         return [StoreDropped(), done]
 
-    def _give_up(self) -> list[Effect]:
-        self.gave_up = True
-        self.held.clear()
-        return [StoreGaveUp()]
+    def _discard(self) -> list[Effect]:
+        self.discarded = True
+        self.stored.clear()
+        return [StoreDiscarded()]
 
-    def _found(self, message: m.Bootstrap, to: object) -> list[Effect]:
+    def _bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
         """Bootstrap the log. If it starts after a base, also promise the epoch of that entry."""
-        followed = self._follow(message.base.position.epoch) if message.base else []
-        stored = self.held.found(message.members, message.base)
-        return [*followed, *stored, Reply(to, m.Bootstrapped(self.database))]
+        followed = self._promise_if_higher(message.base.position.epoch) if message.base else []
+        changes = self.stored.bootstrap(message.members, message.base)
+        return [*followed, *changes, Reply(to, m.Bootstrapped(self.database))]
 
     # Promises
 
-    def _promise(self, asked: Asked, now: float) -> list[Effect]:
-        if asked.message.epoch > self.promised and self.allegiance.waits(asked, now):
+    def _promise(self, request: PendingPromise, now: float) -> list[Effect]:
+        if request.message.epoch > self.promised and self.promise_state.defer_if_leased(request, now):
             return []
-        return self._answer(asked, now)
+        return self._answer_promise(request, now)
 
-    def _answer(self, asked: Asked, now: float) -> list[Effect]:
-        epoch, number = asked.message.epoch, asked.message.number
+    def _answer_promise(self, request: PendingPromise, now: float) -> list[Effect]:
+        epoch, number = request.message.epoch, request.message.number
         if epoch <= self.promised:
-            return [Reply(asked.to, self._refused(number))]
+            return [Reply(request.to, self._stale_epoch(number))]
         members = self.index.members
         if members is None:
-            return [Reply(asked.to, m.Unknown(self.database, number))]
-        stored = self.allegiance.promise(epoch)
+            return [Reply(request.to, m.Unknown(self.database, number))]
+        changes = self.promise_state.promise(epoch)
         index, tail = self.index, self._promised_tail()
         unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
         answer = m.Promised(
             self.database, number, epoch, tail, self.committed, self.base, members, tuple(index.epochs),
             index.tail_us, self.wall_us, unverified_seconds,
         )  # fmt: skip
-        return [*stored, Reply(asked.to, answer)]
+        return [*changes, Reply(request.to, answer)]
 
     def _promised_tail(self) -> Bookmark:
         return self.index.tail
 
-    def _refused(self, number: int) -> m.Refused:
-        return m.Refused(self.database, number, self.promised)
+    def _stale_epoch(self, number: int) -> m.StaleEpoch:
+        return m.StaleEpoch(self.database, number, self.promised)
 
     # Appends and reads
 
     def _append(self, message: m.Append, to: object, now: float) -> list[Effect]:
-        if message.epoch < self.allegiance.promised:
-            return [Reply(to, m.Refused(self.database, message.number, self.promised, self.committed))]
+        if message.epoch < self.promise_state.promised:
+            return [Reply(to, m.StaleEpoch(self.database, message.number, self.promised, self.committed))]
         chunks = self.describe(message.previous, message.chunks)
         check_end(chunks, message.position)
         effects: list[Effect] = []
-        if message.epoch > self.allegiance.promised:
-            effects += self._follow(message.epoch)
-        leased = self.allegiance.renew(message.epoch, message.directory, now)
+        if message.epoch > self.promise_state.promised:
+            effects += self._promise_if_higher(message.epoch)
+        leased = self.promise_state.renew(message.epoch, message.directory, now)
         self._on_demand = message.on_demand
-        start = self.held.index.find(message.previous)
+        start = self.stored.index.find(message.previous)
         if start is None:
             return [*effects, Reply(to, self._mismatch(message))]
         try:
-            effects += self.held.extend(start, chunks, message.chunks)
+            effects += self.stored.extend(start, chunks, message.chunks)
         except Corrupt:
-            if self.held.would_truncate_committed(start, chunks):
+            if self.stored.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
                 return [*effects, Reply(to, self._mismatch(message))]
-            return [*self._give_up(), Reply(to, m.Unknown(self.database, message.number, True))]
-        effects += self.held.confirm(message)
+            return [*self._discard(), Reply(to, m.Unknown(self.database, message.number, True))]
+        effects += self.stored.advance_commit(message)
         if self._unverified_since is not None and self._is_up_to_date(message):
             self._unverified_since = None
-        founded = self.held.index.members is not None
+        bootstrapped = self.stored.index.members is not None
         # Acknowledge the end of this append, never the log's tail: later entries may come from another leader.
         position = message.position
         answer = m.Appended(
@@ -292,7 +294,7 @@ class FollowerLog:
             position,
             leased,
             self.has_room,
-            founded,
+            bootstrapped,
             self.wall_us,
         )
         return [*effects, Reply(to, answer)]
@@ -306,37 +308,37 @@ class FollowerLog:
         is_current = not message.chunks or message.committed.sequence <= message.previous.sequence
         return is_current and message.committed.epoch == message.epoch and self.committed == message.committed
 
-    def _trim(self, message: m.Compact) -> list[Store]:
-        if self.conflicts_with(History(message.held, message.epochs)):
+    def _compact(self, message: m.Compact) -> list[Store]:
+        if self.conflicts_with(History(message.archived, message.epochs)):
             return []
-        return self.held.trim(message.held)
+        return self.stored.compact(message.archived)
 
-    def _follow(self, epoch: int) -> list[Store]:
+    def _promise_if_higher(self, epoch: int) -> list[Store]:
         """Promise `epoch` if it is higher than the promised epoch. A message from its leader implies the promise."""
-        return self.allegiance.promise(epoch) if epoch > self.promised else []
+        return self.promise_state.promise(epoch) if epoch > self.promised else []
 
     def _mismatch(self, message: m.Append) -> m.Mismatch:
         return m.Mismatch(self.database, message.number, message.epoch, self.index.tail, self.committed)
 
     def _rebase(self, message: m.Rebase, to: object) -> list[Effect]:
         if message.epoch < self.promised:
-            return [Reply(to, self._refused(message.number))]
-        stored = [*self._follow(message.epoch), *self.held.rebase(message.base)]
+            return [Reply(to, self._stale_epoch(message.number))]
+        changes = [*self._promise_if_higher(message.epoch), *self.stored.rebase(message.base)]
         position = message.base.position
-        return [*stored, Reply(to, m.Rebased(self.database, message.number, message.epoch, position))]
+        return [*changes, Reply(to, m.Rebased(self.database, message.number, message.epoch, position))]
 
     def _read(self, message: m.Read, to: object) -> Effect:
-        after, index, chosen = message.after, self.index, self.held.read(message.after, message.limit)
+        after, index, chosen = message.after, self.index, self.stored.read(message.after, message.limit)
         if chosen is not None:
             chunks, locations = index.chunks[chosen], index.locations[chosen]
-            return Load(to, after, chunks, locations, index.tail, self.committed)
-        if self.held.part_behind(after):
-            return Search(to, after, message.limit, index.tail, self.committed)
-        return Reply(to, self.missing(after))
+            return ReadIndexed(to, after, chunks, locations, index.tail, self.committed)
+        if self.stored.unindexed_range_after(after):
+            return ReadUnindexed(to, after, message.limit, index.tail, self.committed)
+        return Reply(to, self.position_not_found(after))
 
-    def missing(self, after: Bookmark) -> m.Missing:
+    def position_not_found(self, after: Bookmark) -> m.Missing:
         """Return the reply to a read after a position that is not in the log. It states the range of the log."""
-        start = self.held.start if self.base.sequence else None
+        start = self.stored.start if self.base.sequence else None
         return m.Missing(self.database, after, self.base, self.index.tail, start)
 
 
@@ -348,14 +350,14 @@ class Lease(msgspec.Struct, frozen=True):
     until: float
 
 
-class Asked(msgspec.Struct, frozen=True):
+class PendingPromise(msgspec.Struct, frozen=True):
     """A promise request that has not been answered yet. `to` identifies the request in the reply."""
 
     message: m.Promise
     to: object
 
 
-class Allegiance:
+class PromiseState:
     """The epoch that a follower has promised for one database, and the lease that it has granted.
 
     `promised` never decreases. No promise is granted while a lease of another directory is valid: such requests stay in
@@ -368,7 +370,7 @@ class Allegiance:
         self._grant_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised = promised
         self._lease = self._lease_at_start(started)
-        self.waiting: list[Asked] = []
+        self.waiting: list[PendingPromise] = []
 
     def _lease_at_start(self, started: float) -> Lease:
         """Cover a lease granted before this start. A primary relies on no more than the minimum lease."""
@@ -379,24 +381,24 @@ class Allegiance:
         self.promised = epoch
         return [StorePromise(epoch)]
 
-    def waits(self, asked: Asked, now: float) -> bool:
+    def defer_if_leased(self, request: PendingPromise, now: float) -> bool:
         """Defer the request and return True if another directory holds a valid lease.
 
         The request replaces an earlier deferred request from the same directory.
         """
-        directory = asked.message.directory
+        directory = request.message.directory
         if now >= self._lease.until or directory == self._lease.directory:
             return False
         self.waiting = [one for one in self.waiting if one.message.directory != directory]
-        self.waiting.append(asked)
+        self.waiting.append(request)
         return True
 
-    def due(self, now: float) -> list[Asked]:
+    def due(self, now: float) -> list[PendingPromise]:
         """Remove and return the deferred requests, highest epoch first, if the lease has expired."""
         if not self.waiting or now < self._lease.until:
             return []
         waiting, self.waiting = self.waiting, []
-        return sorted(waiting, key=lambda asked: asked.message.epoch, reverse=True)
+        return sorted(waiting, key=lambda request: request.message.epoch, reverse=True)
 
     def renew(self, epoch: int, directory: str, now: float) -> bool:
         """Renew the lease unless a promise request is waiting, and return whether it was renewed.
@@ -426,6 +428,6 @@ class Allegiance:
         """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
         return max(0.0, self._lease.until - now)
 
-    def missed_seconds(self, now: float) -> float:
+    def lease_overdue_seconds(self, now: float) -> float:
         """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count."""
         return max(0.0, now - self._lease.until) if self._lease.directory else 0.0

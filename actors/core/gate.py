@@ -32,7 +32,7 @@ from raylite.policies.quorum import majority
 T = TypeVar("T")
 
 
-class Gate(Generic[T]):
+class CommitQueue(Generic[T]):
     """A queue of at most `bound` waiters, each waiting for a sequence number to be committed.
 
     Waiters are ordered by sequence number and then by arrival. Every waiter's number is above `committed_sequence`. A
@@ -41,7 +41,7 @@ class Gate(Generic[T]):
 
     def __init__(self, bound: int) -> None:
         self.bound = bound
-        self.mark = -1
+        self.committed_sequence = -1
         self.error: Error | None = None
         self._arrivals = 0
         self._heap: list[tuple[int, int, T]] = []
@@ -57,7 +57,7 @@ class Gate(Generic[T]):
         """
         if self.error is not None:
             raise self.error
-        if sequence <= self.mark:
+        if sequence <= self.committed_sequence:
             return True
         if len(self._heap) >= self.bound:
             raise Overloaded(
@@ -70,9 +70,9 @@ class Gate(Generic[T]):
 
     def committed(self, sequence: int) -> list[T]:
         """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
-        self.mark = max(self.mark, sequence)
+        self.committed_sequence = max(self.committed_sequence, sequence)
         released: list[T] = []
-        while self._heap and self._heap[0][0] <= self.mark:
+        while self._heap and self._heap[0][0] <= self.committed_sequence:
             released.append(heapq.heappop(self._heap)[2])
         return released
 
@@ -85,7 +85,7 @@ class Gate(Generic[T]):
             self._heap = [held for held in ordered if not chosen(held[2])]
         return dropped
 
-    def break_(self, error: Error) -> list[T]:
+    def close(self, error: Error) -> list[T]:
         """Close the queue and return all waiters in order. Later calls to `wait` raise the first such `error`."""
         if self.error is None:
             self.error = error
@@ -112,7 +112,7 @@ class Waiting(msgspec.Struct, frozen=True):
     """
 
     token: object
-    mark: Bookmark
+    position: Bookmark
     wrote: bool
     deadline: float
     since: float | None = None
@@ -121,7 +121,8 @@ class Waiting(msgspec.Struct, frozen=True):
 class Queries:
     """Admits a primary's queries and releases their responses. After `end`, it releases only errors.
 
-    `leased` holds responses that are committed but wait for the lease. The quorum check is cached until `_look_at`.
+    `awaiting_lease` holds responses that are committed but wait for the lease. The quorum check is cached until
+    `_next_check_at`.
     """
 
     def __init__(self, name: str, leader: Leader, history: History) -> None:
@@ -131,17 +132,17 @@ class Queries:
         self._limit = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._gate: Gate[Waiting] = Gate(self._limit + limits.WAITING_QUERIES)
-        self.leased: list[Waiting] = []
+        self._gate: CommitQueue[Waiting] = CommitQueue(self._limit + limits.WAITING_QUERIES)
+        self.awaiting_lease: list[Waiting] = []
         self._admitted = 0
-        self._look_at = -math.inf
-        self._answering = 0
-        self._over = False
+        self._next_check_at = -math.inf
+        self._responsive_count = 0
+        self._stopped = False
 
     @property
     def holds_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
-        return bool(self.leased or self._gate)
+        return bool(self.awaiting_lease or self._gate)
 
     # Admission
 
@@ -161,10 +162,10 @@ class Queries:
             BookmarkError: The bookmark is not in this database's history.
             StorageFull: The followers cannot store the pending entries, so even a read could not be answered.
         """
-        if self._over:
+        if self._stopped:
             raise self._not_primary()
-        if now >= self._look_at or self._leader.lacks_room:
-            self._look(now)
+        if now >= self._next_check_at or self._leader.lacks_space:
+            self._check_quorum(now)
         limit = self._gate.bound if goes_on else self._limit
         if self._admitted >= limit:
             raise Overloaded(
@@ -179,19 +180,19 @@ class Queries:
         """Free the slot of an admitted query that has been answered or abandoned."""
         self._admitted -= 1
 
-    def _look(self, now: float) -> None:
+    def _check_quorum(self, now: float) -> None:
         """Raise if too few followers are available to run a query."""
-        voters, self._look_at = self._leader.voters, now
-        self._answering = voters.answering(now)
+        voters, self._next_check_at = self._leader.voters, now
+        self._responsive_count = voters.answering(now)
         if not voters.has_quorum(now):
             raise self._no_quorum()
         if self._leader.commit_index.uncommitted and not voters.can_store(now):
             raise self._full()
-        self._look_at = now + limits.QUORUM_LOOK_SECONDS
+        self._next_check_at = now + limits.QUORUM_LOOK_SECONDS
 
     def refusal_of_writes(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""
-        return self._full() if self._leader.lacks_room and not self._leader.voters.has_room(now) else None
+        return self._full() if self._leader.lacks_space and not self._leader.voters.has_room(now) else None
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
         """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
@@ -204,59 +205,59 @@ class Queries:
 
     def finished(self, waiting: Waiting, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
-        if self._over:
-            return [self._refuse(waiting)]
-        if waiting.mark.sequence <= self._leader.committed.sequence:
+        if self._stopped:
+            return [self._fail(waiting)]
+        if waiting.position.sequence <= self._leader.committed.sequence:
             return self._release([waiting], now)
-        self._gate.wait(waiting.mark.sequence, waiting)
+        self._gate.wait(waiting.position.sequence, waiting)
         return []
 
     def committed(self, position: Bookmark, now: float) -> list[Respond]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
         return self._release(self._gate.committed(position.sequence), now)
 
-    def retry(self, now: float) -> list[Respond]:
+    def release_if_leased(self, now: float) -> list[Respond]:
         """Release the responses that were waiting for the lease, if it is valid again."""
-        waiting, self.leased = self.leased, []
+        waiting, self.awaiting_lease = self.awaiting_lease, []
         return self._release(waiting, now)
 
     def tick(self, now: float) -> list[Respond]:
         """Refresh the quorum check, and return errors for the responses that have timed out."""
         with suppress(Error):
-            self._look(now)
-        late = [*self._gate.drop(lambda one: self._is_late(one, now))]
-        late += [one for one in self.leased if self._is_late(one, now)]
-        self.leased = [one for one in self.leased if not self._is_late(one, now)]
-        return [self._refuse(one) for one in late]
+            self._check_quorum(now)
+        late = [*self._gate.drop(lambda one: self._has_timed_out(one, now))]
+        late += [one for one in self.awaiting_lease if self._has_timed_out(one, now)]
+        self.awaiting_lease = [one for one in self.awaiting_lease if not self._has_timed_out(one, now)]
+        return [self._fail(one) for one in late]
 
     def end(self) -> list[Respond]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
-        self._over = True
-        waiting = [*self._gate.break_(self._not_primary()), *self.leased]
-        self.leased = []
-        return [self._refuse(one) for one in waiting]
+        self._stopped = True
+        waiting = [*self._gate.close(self._not_primary()), *self.awaiting_lease]
+        self.awaiting_lease = []
+        return [self._fail(one) for one in waiting]
 
     def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
         """Release committed responses. A write's commit proves leadership, but a read needs a valid lease now."""
         reads = [one for one in waiting if not one.wrote]
         if reads and not self._leader.may_answer(now):
-            self.leased += reads
+            self.awaiting_lease += reads
             waiting = [one for one in waiting if one.wrote]
-        return [Respond(one.token, one.mark, None) for one in waiting]
+        return [Respond(one.token, one.position, None) for one in waiting]
 
-    def _is_late(self, waiting: Waiting, now: float) -> bool:
+    def _has_timed_out(self, waiting: Waiting, now: float) -> bool:
         if waiting.deadline <= now or waiting.since is None:
             return waiting.deadline <= now
         return now - max(waiting.since, self._leader.commit_index.agreed_at) >= limits.CONFIRM_SECONDS
 
     # Errors
 
-    def _refuse(self, waiting: Waiting) -> Respond:
+    def _fail(self, waiting: Waiting) -> Respond:
         error = self._outcome_unknown() if waiting.wrote else self._unavailable()
-        return Respond(waiting.token, waiting.mark, error)
+        return Respond(waiting.token, waiting.position, error)
 
     def _outcome_unknown(self) -> OutcomeUnknown:
-        if self._over:
+        if self._stopped:
             return OutcomeUnknown(
                 self.name,
                 "the database's primary stopped or was replaced before a quorum confirmed the write",
@@ -268,7 +269,7 @@ class Queries:
         )
 
     def _unavailable(self) -> Unavailable | StorageFull:
-        if self._over:
+        if self._stopped:
             return self._not_primary()
         return self._full() if self._leader.voters.low else self._no_quorum()
 
@@ -276,7 +277,7 @@ class Queries:
         return NotPrimary(self.name, self._leader.epoch)
 
     def _no_quorum(self) -> NoQuorum:
-        return NoQuorum(self.name, self._answering, majority(len(self._leader.members.current)))
+        return NoQuorum(self.name, self._responsive_count, majority(len(self._leader.members.current)))
 
     def _full(self) -> StorageFull:
         names = ", ".join(self._leader.voters.low)

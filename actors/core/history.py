@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from raylite.actors.core.log_index import note_epoch
+from raylite.actors.core.log_index import record_epoch
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
@@ -40,14 +40,14 @@ class History:
 
     def learn_epochs(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
-        told = list(epochs)
-        last = told[-1] if told else (0, 0)
-        self._epochs = told + [entry for entry in self._epochs if entry > last]
+        reported = list(epochs)
+        last = reported[-1] if reported else (0, 0)
+        self._epochs = reported + [entry for entry in self._epochs if entry > last]
 
     def extend(self, position: Bookmark) -> None:
         """Append an entry."""
         if not self._epochs or self._epochs[-1][0] != position.epoch:
-            note_epoch(self._epochs, position)
+            record_epoch(self._epochs, position)
         self.end = position
         self._digests[position.sequence] = position.digest
         if len(self._digests) > REMEMBERED_POSITIONS:
@@ -65,7 +65,7 @@ class History:
     def check(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark is known not to be in this log."""
         self.check_database(bookmark)
-        if not self.covers(bookmark) or not self._stands(bookmark):
+        if not self.covers(bookmark) or not self._matches(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark), lost if self._is_lost(bookmark) else "is not in this database's history"
@@ -73,7 +73,7 @@ class History:
 
     def contains(self, bookmark: Bookmark) -> bool:
         """Return whether the log has this entry. Without its digest, only the table of epochs decides."""
-        return self.covers(bookmark) and self._stands(bookmark)
+        return self.covers(bookmark) and self._matches(bookmark)
 
     def remembers(self, bookmark: Bookmark) -> bool:
         """Return whether `contains` compares digests for this entry, and so is exact."""
@@ -84,19 +84,19 @@ class History:
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        return self.covers(committed) and not self._stands(committed) and not self._is_lost(committed)
+        return self.covers(committed) and not self._matches(committed) and not self._is_lost(committed)
 
     def _is_lost(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epochs:
-            leaps = epoch - before >= RECOVERY_EPOCHS
-            if leaps and before <= bookmark.epoch < epoch and bookmark.sequence >= first:
+            is_recovery_gap = epoch - before >= RECOVERY_EPOCHS
+            if is_recovery_gap and before <= bookmark.epoch < epoch and bookmark.sequence >= first:
                 return True
             before = epoch
         return False
 
-    def _stands(self, bookmark: Bookmark) -> bool:
+    def _matches(self, bookmark: Bookmark) -> bool:
         digest = self._digests.get(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest

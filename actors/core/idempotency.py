@@ -16,18 +16,18 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 from raylite.policies.query import KEY_BYTES
 
-_NOTE_OVERHEAD_BYTES: Final = 220
+_OUTCOME_OVERHEAD_BYTES: Final = 220
 """The approximate memory that the Python objects and the dictionary slot of one keyed outcome take."""
 
 
-def encode_notes(notes: Sequence[bytes]) -> bytes:
+def encode_notes(outcomes: Sequence[bytes]) -> bytes:
     """Encode the keyed outcomes of one log entry for its header. Return empty bytes if there are none."""
-    return msgspec.msgpack.encode(notes) if notes else b""
+    return msgspec.msgpack.encode(outcomes) if outcomes else b""
 
 
-class _Stored(msgspec.Struct, frozen=True, array_like=True):
+class _StoredKeys(msgspec.Struct, frozen=True, array_like=True):
     floor: int
-    notes: list[tuple[int, bytes]]
+    outcomes: list[tuple[int, bytes]]
 
 
 class Keys:
@@ -45,46 +45,46 @@ class Keys:
     ) -> None:
         self.floor = floor
         self._most, self._most_bytes = most, most_bytes
-        self._notes: dict[bytes, tuple[int, bytes]] = {}
+        self._outcomes: dict[bytes, tuple[int, bytes]] = {}
         self._bytes = 0
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the table's size in memory."""
-        return self._bytes + len(self._notes) * _NOTE_OVERHEAD_BYTES
+        return self._bytes + len(self._outcomes) * _OUTCOME_OVERHEAD_BYTES
 
-    def add(self, sequence: int, notes: bytes) -> None:
+    def add(self, sequence: int, outcomes: bytes) -> None:
         """Add the keyed outcomes of the next entry, as encoded in its header. Raise `Corrupt` if they are invalid."""
-        if not notes:
+        if not outcomes:
             return
         try:
-            found = msgspec.msgpack.decode(notes, type=list[bytes])
+            found = msgspec.msgpack.decode(outcomes, type=list[bytes])
         except (ValueError, RecursionError) as error:
             raise Corrupt(
                 "the idempotency keys of a log entry", f"sequence number {sequence}", str(error)
             ) from error
         self.remember(sequence, found)
 
-    def remember(self, sequence: int, notes: Sequence[bytes]) -> None:
+    def remember(self, sequence: int, outcomes: Sequence[bytes]) -> None:
         """Add the decoded keyed outcomes of one entry, evicting the oldest. Raise `Corrupt` if one is truncated."""
-        for note in notes:
-            if len(note) < KEY_BYTES:
+        for keyed_outcome in outcomes:
+            if len(keyed_outcome) < KEY_BYTES:
                 raise Corrupt(
                     "the idempotency keys of a log entry",
                     f"sequence number {sequence}",
-                    f"a key's record is truncated to {len(note)} bytes",
+                    f"a key's record is truncated to {len(keyed_outcome)} bytes",
                 )
-            _, before = self._notes.pop(note[:KEY_BYTES], (0, b""))
-            self._notes[note[:KEY_BYTES]] = sequence, note
-            self._bytes += len(note) - len(before)
-            while len(self._notes) > self._most or self._bytes > self._most_bytes:
-                key = next(iter(self._notes))
-                self.floor, oldest = self._notes.pop(key)
+            _, before = self._outcomes.pop(keyed_outcome[:KEY_BYTES], (0, b""))
+            self._outcomes[keyed_outcome[:KEY_BYTES]] = sequence, keyed_outcome
+            self._bytes += len(keyed_outcome) - len(before)
+            while len(self._outcomes) > self._most or self._bytes > self._most_bytes:
+                key = next(iter(self._outcomes))
+                self.floor, oldest = self._outcomes.pop(key)
                 self._bytes -= len(oldest)
 
     def outcome(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
-        found = self._notes.get(key)
+        found = self._outcomes.get(key)
         return found[1][KEY_BYTES:] if found else None
 
     def may_have_forgotten(self, since: int) -> bool:
@@ -94,12 +94,12 @@ class Keys:
     def copy(self) -> Keys:
         """Return an independent copy."""
         other = type(self)(self.floor, most=self._most, most_bytes=self._most_bytes)
-        other._notes, other._bytes = dict(self._notes), self._bytes
+        other._outcomes, other._bytes = dict(self._outcomes), self._bytes
         return other
 
     def encode(self) -> bytes:
         """Return the stored form of the table."""
-        return msgspec.msgpack.encode(_Stored(self.floor, list(self._notes.values())))
+        return msgspec.msgpack.encode(_StoredKeys(self.floor, list(self._outcomes.values())))
 
     @classmethod
     def decode(cls, encoded: bytes, sequence: int) -> Keys:
@@ -107,7 +107,7 @@ class Keys:
         if not encoded:
             return cls(sequence)
         try:
-            stored = msgspec.msgpack.decode(encoded, type=_Stored)
+            stored = msgspec.msgpack.decode(encoded, type=_StoredKeys)
         except (ValueError, RecursionError) as error:
             raise Corrupt(
                 "the stored idempotency keys",
@@ -116,21 +116,23 @@ class Keys:
             ) from error
         _check(stored, sequence)
         keys = cls(stored.floor)
-        for at, note in stored.notes:
-            keys.remember(at, (note,))
+        for at, keyed_outcome in stored.outcomes:
+            keys.remember(at, (keyed_outcome,))
         return keys
 
 
-def _check(stored: _Stored, sequence: int) -> None:
+def _check(stored: _StoredKeys, sequence: int) -> None:
     """Raise `Corrupt` unless the keys are unique and their sequence numbers ascend within `floor..sequence`."""
-    sequences = [stored.floor, *(at for at, _ in stored.notes)]
+    sequences = [stored.floor, *(at for at, _ in stored.outcomes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.floor < 0 or sequences[-1] > sequence:
         raise Corrupt(
             "the stored idempotency keys", f"sequence number {sequence}", "the records are not in order"
         )
-    keys = {note[:KEY_BYTES] for _, note in stored.notes if len(note) >= KEY_BYTES}
-    if len(keys) < len(stored.notes):
+    keys = {
+        keyed_outcome[:KEY_BYTES] for _, keyed_outcome in stored.outcomes if len(keyed_outcome) >= KEY_BYTES
+    }
+    if len(keys) < len(stored.outcomes):
         raise Corrupt(
             "the stored idempotency keys",
             f"sequence number {sequence}",

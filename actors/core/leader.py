@@ -16,11 +16,11 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import CatchingUp, Fetch, Forward, Rebase
+from raylite.actors.core.catch_up import CatchUp, Fetch, Forward, Rebase
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import Peer, State, peer_of
 from raylite.actors.core.quorum import CommitIndex, Voters
-from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds, Ship, Shipping
+from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds, Ship
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
@@ -34,7 +34,7 @@ class Propose(msgspec.Struct, frozen=True):
     members: Members
 
 
-class Membership:
+class MembershipChange:
     """The progress of a membership change, which waits for new followers, then for its entry, then for a quorum.
 
     Attributes:
@@ -87,7 +87,7 @@ class Membership:
         target, self.target = self.target, ()
         return self._propose(Members(self._voters.members.current, target))
 
-    def name_again(self) -> list[Propose]:
+    def propose_current_members(self) -> list[Propose]:
         """Propose the current membership again, for a member that missed its bootstrap and so knows no members.
 
         One such entry per epoch is enough, because it reaches every follower.
@@ -154,15 +154,17 @@ class Leader:
         peers: The followers and replicas, by peer id.
         voters: The peers that count towards a quorum.
         commit_index: How far the log is committed.
-        lacks_room: A follower has reported low disk space, and has not yet reported free space again.
+        lacks_space: A follower has reported low disk space, and has not yet reported free space again.
         clock_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that the
             local wall clock is used.
     """
 
-    def __init__(self, database: str, adopted: Adopted, now: float, bounds: Bounds = DEFAULT_BOUNDS) -> None:
+    def __init__(
+        self, database: str, adopted: Adopted, now: float, bounds: FlowBounds = DEFAULT_BOUNDS
+    ) -> None:
         self.database, self.epoch = database, adopted.epoch
         self.clock_us, self._clock_is_exact = adopted.clock_us, False
-        self.fenced = self.lacks_room = False
+        self.fenced = self.lacks_space = False
         self.window = Window(adopted.tail)
         self.peers: dict[str, Peer] = {}
         self.voters = self._make_voters(adopted.members, now)
@@ -171,8 +173,8 @@ class Leader:
         self.commit_index = CommitIndex(self.window, self.voters, adopted.committed, now)
         self._membership = self._make_membership()
         self._bounds = bounds
-        self._shipping = self._make_shipping()
-        self._catching_up = self._make_catching_up()
+        self._sender = self._make_sender()
+        self._catch_up = self._make_catch_up()
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.window, now)
@@ -180,14 +182,14 @@ class Leader:
     def _make_replica(self, replica: str, committed: Bookmark, now: float) -> Peer:
         return Peer(replica, None, committed, now)
 
-    def _make_membership(self) -> Membership:
-        return Membership(self.voters, self.commit_index)
+    def _make_membership(self) -> MembershipChange:
+        return MembershipChange(self.voters, self.commit_index)
 
-    def _make_shipping(self) -> Shipping:
-        return Shipping(self.window, self.commit_index, self._bounds)
+    def _make_sender(self) -> AppendSender:
+        return AppendSender(self.window, self.commit_index, self._bounds)
 
-    def _make_catching_up(self) -> CatchingUp:
-        return CatchingUp(self.window, self.peers, self.commit_index, self._shipping)
+    def _make_catch_up(self) -> CatchUp:
+        return CatchUp(self.window, self.peers, self.commit_index, self._sender)
 
     # State
 
@@ -209,7 +211,7 @@ class Leader:
     def gets_on(self, newcomer: Member, now: float) -> bool:
         """Return whether a new follower is responsive and accepts appends."""
         peer = self.peers[peer_of(newcomer)]
-        return peer.answers(now) and not (peer.full or peer.refuses)
+        return peer.answers(now) and not (peer.disk_full or peer.refuses)
 
     @property
     def heals(self) -> bool:
@@ -229,7 +231,7 @@ class Leader:
     @property
     def agreeing(self) -> list[Member]:
         """The followers whose logs match this leader's at least up to the start of its window."""
-        return self.voters.holding(self.window.first)
+        return self.voters.with_acked(self.window.first)
 
     def is_stranded(self, now: float) -> bool:
         """Return whether a quorum reports that it lacks the adopted log, and no responsive follower has it."""
@@ -238,12 +240,14 @@ class Leader:
         has_log = any(peer.acked >= self.window.first and peer.answers(now) for peer in there)
         return not has_log and is_quorum(self.members, without)
 
-    def has_committed(self, position: Bookmark, agreed: Bookmark) -> bool:
+    def has_committed(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a position read from one of the `matching_followers` is in a committed entry.
 
         `matched` is the start of the window at the time when `matching_followers` was evaluated.
         """
-        return position.sequence <= self.committed.sequence and self._catching_up.is_own(position, agreed)
+        return position.sequence <= self.committed.sequence and self._catch_up.is_in_own_log(
+            position, matched
+        )
 
     def may_answer(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
@@ -257,7 +261,7 @@ class Leader:
             self.window.add(chunk)
             if chunk.members is not None and chunk.last:
                 self._membership.written(chunk.members, self.window.end, now)
-        return [ship for peer in self.peers.values() for ship in self._shipping.pump(peer, now)]
+        return [ship for peer in self.peers.values() for ship in self._sender.send_pending(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
         """Start to replace the members by `following`, unless a change is in the log or nothing is committed yet."""
@@ -266,7 +270,7 @@ class Leader:
     def connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
-        return [] if peer is None else [self._shipping.probe(peer, now)]
+        return [] if peer is None else [self._sender.probe(peer, now)]
 
     def follow(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
@@ -274,10 +278,10 @@ class Leader:
         ordinal = self.window.find(committed)
         if ordinal is not None:
             peer.stream_from(ordinal, committed)
-            return self._shipping.push(peer, now)
+            return self._sender.send_or_heartbeat(peer, now)
         if committed.sequence >= self.window.start.sequence:
             return self._diverge(peer)
-        return self._catching_up.begin(peer, committed, now)
+        return self._catch_up.begin(peer, committed, now)
 
     def lost(self, peer_id: str) -> None:
         """Handle a lost connection. A replica is forgotten, but a follower stays a member."""
@@ -291,7 +295,7 @@ class Leader:
     def isolate(self, peer_id: str, committed: Bookmark, now: float) -> None:
         """Leave the log of this follower untouched: it has a committed entry that this log lacks."""
         peer = self.peers[peer_id]
-        peer.heard(now)
+        peer.record_reply(now)
         peer.isolate(committed)
 
     def missing(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
@@ -300,21 +304,21 @@ class Leader:
         if peer is None:
             return []
         if first < self.window.first:
-            return [self._shipping.probe(peer, now)]
-        return self._catching_up.begin(peer, self.window.position(first), now)
+            return [self._sender.probe(peer, now)]
+        return self._catch_up.begin(peer, self.window.position(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
         self._set_clock(now)
-        self.lacks_room = any(peer.low for peer in self.peers.values())
+        self.lacks_space = any(peer.low for peer in self.peers.values())
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_stuck(now):
-                effects.append(self._shipping.probe(peer, now))
+                effects.append(self._sender.probe(peer, now))
             elif self._wants_heartbeat(peer, now):
-                effects.append(self._shipping.heartbeat(peer, now))
+                effects.append(self._sender.heartbeat(peer, now))
             elif peer.wants_fetch() and peer.position is not None:
-                effects += self._catching_up.begin(peer, peer.position, now)
+                effects += self._catch_up.begin(peer, peer.position, now)
         return effects
 
     def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
@@ -346,13 +350,13 @@ class Leader:
             case m.Mismatch() if reply.epoch == self.epoch:
                 return self._mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
-                return self._catching_up.rebased(peer, reply, now)
+                return self._catch_up.rebased(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
-                return self._filled(peer, reply, now)
+                return self._disk_full(peer, reply, now)
             case m.Unknown():
                 peer.refuses, peer.conflict = True, None
                 return []
-            case m.Refused() if reply.epoch > self.epoch:
+            case m.StaleEpoch() if reply.epoch > self.epoch:
                 self.fenced = True
                 return [Fenced(reply.epoch)]
             case _:
@@ -367,86 +371,86 @@ class Leader:
             return []
         match reply:
             case m.Chunks() if reply.after == peer.position:
-                return self._catching_up.forward(peer, reply, chunks, now)
+                return self._catch_up.forward(peer, reply, chunks, now)
             case m.Missing() if reply.after == peer.position:
-                return self._not_held(peer, reply, now)
+                return self._position_not_found(peer, reply, now)
             case m.Chunks() | m.Missing():  # the reply to an earlier fetch
                 return []
             case _:
                 peer.stall()
                 return []
 
-    def _not_held(self, peer: Peer, reply: m.Missing, now: float) -> Sequence[Effect]:
+    def _position_not_found(self, peer: Peer, reply: m.Missing, now: float) -> Sequence[Effect]:
         """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
 
         A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's
         log may end in the middle of the base entry itself.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
-        trimmed = lags and self._catching_up.is_own(reply.base, peer.agreed)
-        if peer.member is None and (trimmed or self._lacks(reply.after)):
+        compacted = lags and self._catch_up.is_in_own_log(reply.base, peer.matched)
+        if peer.member is None and (compacted or self._lacks(reply.after)):
             return self._diverge(peer)
-        if peer.member is not None and trimmed and reply.start is not None:
-            return self._catching_up.rebase(peer, reply.start, now)
+        if peer.member is not None and compacted and reply.start is not None:
+            return self._catch_up.rebase(peer, reply.start, now)
         peer.stall()
         return []
 
     def _appended(self, peer: Peer, reply: m.Appended, now: float) -> Sequence[Effect]:
         peer.acknowledge(reply.number, now, leased=reply.leased, room=reply.room, wall_us=reply.wall_us)
-        self.lacks_room = self.lacks_room or not reply.room
+        self.lacks_space = self.lacks_space or not reply.room
         ordinal = self.window.find(reply.position)
         if ordinal is None:
-            peer.reached = reply.position
-            return self._catching_up.go_on(peer, reply, now)
+            peer.acked_before_window = reply.position
+            return self._catch_up.on_appended(peer, reply, now)
         peer.acked = max(peer.acked, ordinal)
         if peer.state is not State.STREAMING and peer.expects(reply.number):
             peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
         if peer.member is not None and ordinal > self.commit_index.ordinal:
-            effects += self._confirm(now)
-        effects += self._shipping.pump(peer, now)
-        if not reply.founded and peer.member in self.members.everyone:
-            effects += self._membership.name_again()
+            effects += self._advance_commit(now)
+        effects += self._sender.send_pending(peer, now)
+        if not reply.bootstrapped and peer.member in self.members.everyone:
+            effects += self._membership.propose_current_members()
         if self._membership.target:
             effects += self._membership.newcomers_heard()
         return effects
 
-    def _confirm(self, now: float) -> Sequence[Effect]:
+    def _advance_commit(self, now: float) -> Sequence[Effect]:
         """Advance the commit index if a quorum allows it, and tell the replicas immediately."""
         if not self.commit_index.advance(now):
             return []
         effects: list[Effect] = [Committed(self.commit_index.position)]
         if self.window.size > self._bounds.window_bytes:
             self.window.shrink(self._bounds.window_bytes, self.commit_index.ordinal)
-            effects += self._catching_up.begin_behind_window(now)
+            effects += self._catch_up.begin_for_lagging_peers(now)
         for peer in self.peers.values():
             if peer.member is None and peer.state is State.STREAMING:
-                effects += self._shipping.push(peer, now)
+                effects += self._sender.send_or_heartbeat(peer, now)
         return [*effects, *self._membership.committed()]
 
     def _mismatch(self, peer: Peer, reply: m.Mismatch, now: float) -> Sequence[Effect]:
         if not peer.expects(reply.number):
             return []
-        peer.heard(now)
+        peer.record_reply(now)
         peer.conflict = None
         for position in (reply.tail, reply.committed):
             ordinal = self.window.find(position)
             if ordinal is not None:
                 peer.stream_from(ordinal, position)
-                return self._shipping.pump(peer, now)
+                return self._sender.send_pending(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
-        reached, peer.reached = peer.reached or reply.committed, None
+        reached, peer.acked_before_window = peer.acked_before_window or reply.committed, None
         after = max(reply.committed, reached, key=lambda position: position.sequence)
-        return self._catching_up.begin(peer, after, now)
+        return self._catch_up.begin(peer, after, now)
 
-    def _filled(self, peer: Peer, reply: m.DiskFull, now: float) -> Sequence[Effect]:
+    def _disk_full(self, peer: Peer, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
-        peer.fill(now)
-        self.lacks_room = True
+        peer.record_disk_full(now)
+        self.lacks_space = True
         if peer.state is State.CATCHING_UP and peer.position is not None and peer.expects(reply.number):
-            return self._catching_up.begin(peer, peer.position, now)
+            return self._catch_up.begin(peer, peer.position, now)
         if peer.state is State.STREAMING and peer.expects(reply.number):
-            return [self._shipping.probe(peer, now)]
+            return [self._sender.probe(peer, now)]
         return []
 
     def _lacks(self, position: Bookmark) -> bool:

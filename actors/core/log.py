@@ -17,19 +17,19 @@ from raylite.actors.core.log_effects import (
     StoreCommitted,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.log_index import LogBase, LogIndex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
 
-class Part(msgspec.Struct, frozen=True):
+class UnindexedRange(msgspec.Struct, frozen=True):
     """A committed range of the log that is no longer indexed in memory.
 
     Its chunks follow `start`, end at `end`, and are stored in the journal segments `first` to `last`.
     """
 
-    start: Base
+    start: LogBase
     end: Bookmark
     first: int
     last: int
@@ -40,58 +40,58 @@ class HeldLog:
 
     Attributes:
         index: The in-memory index of the newest part of the log.
-        older: The committed ranges before the index.
+        unindexed: The committed ranges before the index.
         committed: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
-        joined_in: The journal segment that records the follower's join.
-        begins_in: The journal segment that records the log's base.
+        join_segment: The journal segment that records the follower's join.
+        base_segment: The journal segment that records the log's base.
     """
 
-    def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, joined_in: int = 0) -> None:
-        self.index, self.older = index, list[Part]()
+    def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
+        self.index, self.unindexed = index, list[UnindexedRange]()
         self.committed = committed or index.base
-        self.joined_in = self.begins_in = joined_in
+        self.join_segment = self.base_segment = join_segment
 
     @property
     def base(self) -> Bookmark:
         """The position after which the log starts."""
-        return self.older[0].start.position if self.older else self.index.base
+        return self.unindexed[0].start.position if self.unindexed else self.index.base
 
     @property
-    def start(self) -> Base | None:
+    def start(self) -> LogBase | None:
         """The base of the whole log with its metadata, or None if the log has no members yet."""
-        return self.older[0].start if self.older else self.index.base_at(0)
+        return self.unindexed[0].start if self.unindexed else self.index.base_at(0)
 
     @property
-    def oldest(self) -> int | None:
+    def oldest_segment(self) -> int | None:
         """The number of the journal segment with the log's first chunk, or None if the log has no chunks."""
-        if self.older:
-            return self.older[0].first
+        if self.unindexed:
+            return self.unindexed[0].first
         return self.index.locations[0].segment if self.index.locations else None
 
-    def forget(self, segment: int) -> None:
+    def unindex_before(self, segment: int) -> None:
         """Drop the committed chunks before this segment from the index. They stay on disk."""
         index = self.index
         if not index.locations or index.locations[0].segment >= segment:
             return
         count = bisect_left(index.locations, segment, key=lambda location: location.segment)
-        count = index.whole(count)
+        count = index.entry_boundary(count)
         while count and index.position(count).sequence > self.committed.sequence:
-            count = index.whole(count - 1)
+            count = index.entry_boundary(count - 1)
         start, end = index.first_base, index.base_at(count)
         if count and start and end:
             first, last = index.locations[0].segment, index.locations[count - 1].segment
-            self.older.append(Part(start, end.position, first, last))
-            index.trim(count, end)
+            self.unindexed.append(UnindexedRange(start, end.position, first, last))
+            index.compact(count, end)
 
-    def part_behind(self, position: Bookmark) -> Part | None:
+    def unindexed_range_after(self, position: Bookmark) -> UnindexedRange | None:
         """Return the unindexed range that holds the chunks after `position`, or None."""
         if position == self.index.base or position.sequence > self.index.base.sequence:
             return None
-        starts = ((part, part.start.position) for part in reversed(self.older))
+        starts = ((part, part.start.position) for part in reversed(self.unindexed))
         return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
-    def found(self, members: Members, base: Base | None) -> list[Store]:
+    def bootstrap(self, members: Members, base: LogBase | None) -> list[Store]:
         """Set the log's initial membership unless it already has one. With `base`, start the log after that entry.
 
         A follower that missed the bootstrap when the database was created may already have entries, which are kept.
@@ -100,59 +100,59 @@ class HeldLog:
             return []
         if base is not None:
             return self.rebase(base)  # one record stores both the base and the members, atomically
-        self.index.found(members)
+        self.index.bootstrap(members)
         return [StoreBootstrap(members)]
 
-    def rebase(self, base: Base) -> list[Store]:
+    def rebase(self, base: LogBase) -> list[Store]:
         """Restart the log after the committed entry `base`, unless it holds that entry or a later commit."""
         if self.index.find(base.position) is not None or self.committed.sequence >= base.position.sequence:
             return []
-        self.begin_behind(base)
+        self.start_after(base)
         return [StoreBase(base)]
 
-    def trim(self, held: Bookmark) -> list[Store]:
+    def compact(self, archived: Bookmark) -> list[Store]:
         """Drop the entries up to `archived`, which cold storage has, but not beyond the local commit position.
 
         An unindexed range is dropped only as a whole, because the metadata of its entries is not in memory.
         """
-        end = min(held, self.committed, key=lambda position: position.sequence)
-        base: Base | None = None
+        end = min(archived, self.committed, key=lambda position: position.sequence)
+        base: LogBase | None = None
         if end.sequence < self.index.base.sequence:
-            passed = bisect_right(self.older, end.sequence, key=lambda part: part.start.position.sequence)
-            base = self.older[passed - 1].start if passed else None
-        elif (count := self.index.find(end)) is not None and self.index.whole(count) == count:
+            passed = bisect_right(self.unindexed, end.sequence, key=lambda part: part.start.position.sequence)
+            base = self.unindexed[passed - 1].start if passed else None
+        elif (count := self.index.find(end)) is not None and self.index.entry_boundary(count) == count:
             base = self.index.base_at(count)
         if base is None or base.position == self.base:
             return []
-        self.begin_behind(base)
+        self.start_after(base)
         return [StoreBase(base)]
 
-    def begin_behind(self, base: Base) -> None:
+    def start_after(self, base: LogBase) -> None:
         """Start the log after `base`. Later entries are kept only if the log contains that entry."""
         count = self.index.find(base.position)
         if count is None and base.position.sequence <= self.index.base.sequence:
             passed = bisect_right(
-                self.older, base.position.sequence, key=lambda part: part.start.position.sequence
+                self.unindexed, base.position.sequence, key=lambda part: part.start.position.sequence
             )
             if passed:
-                self.older[:passed] = [msgspec.structs.replace(self.older[passed - 1], start=base)]
+                self.unindexed[:passed] = [msgspec.structs.replace(self.unindexed[passed - 1], start=base)]
             return
-        self.older = []
+        self.unindexed = []
         if count is None:
-            self.index = LogIndex.behind(base)
+            self.index = LogIndex.starting_after(base)
         elif count:
-            self.index.trim(count, base)
+            self.index.compact(count, base)
         self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 
     def clear(self) -> None:
         """Drop all entries and the membership of this log."""
-        self.index, self.older = LogIndex(self.index.base, None), []
+        self.index, self.unindexed = LogIndex(self.index.base, None), []
         self.committed = self.index.base
 
     def extend(self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Store]:
         """Store `chunks` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
         index, effects = self.index, list[Store]()
-        kept = self._kept(start, chunks) if start < len(index.chunks) else start
+        kept = self._chunks_to_keep(start, chunks) if start < len(index.chunks) else start
         if kept < len(index.chunks):
             committed = index.find(self.committed)
             if committed is None or kept < committed:
@@ -161,7 +161,7 @@ class HeldLog:
                     f"entry {self.committed}",
                     "the primary's log conflicts with entries that are already committed",
                 )
-            index.cut(kept)
+            index.truncate(kept)
             effects.append(StoreTruncate(index.position(kept)))
         for chunk, data in zip(chunks[kept - start :], encoded[kept - start :], strict=True):
             index.append(chunk)
@@ -173,14 +173,14 @@ class HeldLog:
         committed = self.index.chunks[start : self.index.find(self.committed) or 0]
         return any(old.position != new.position for old, new in zip(committed, chunks, strict=False))
 
-    def _kept(self, start: int, chunks: Sequence[Chunk]) -> int:
+    def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         """Return how many chunks of the log to keep: all, or those before the first that differs from `chunks`."""
         for count, chunk in enumerate(self.index.chunks[start : start + len(chunks)], start):
             if chunk.position.digest != chunks[count - start].position.digest:
                 return count
         return len(self.index.chunks)
 
-    def confirm(self, message: m.Append) -> list[Store]:
+    def advance_commit(self, message: m.Append) -> list[Store]:
         """Advance the commit position to the leader's, as far as this stored append proves that the logs match."""
         committed = message.committed
         if committed.sequence <= self.committed.sequence:
@@ -194,7 +194,7 @@ class HeldLog:
 
     def _committed_after(self, message: m.Append) -> Bookmark:
         """Return the leader's commit position, capped at the last complete entry that this append proves to match."""
-        shared = self.index.position(self.index.whole(self.index.find(message.position) or 0))
+        shared = self.index.position(self.index.entry_boundary(self.index.find(message.position) or 0))
         return shared if shared.sequence < message.committed.sequence else message.committed
 
     def read(self, after: Bookmark, limit: int) -> slice | None:
@@ -206,7 +206,7 @@ class HeldLog:
         start = self.index.find(after)
         if start is None:
             return None
-        size, end, whole = 0, start, self.index.whole(len(self.index.chunks))
+        size, end, whole = 0, start, self.index.entry_boundary(len(self.index.chunks))
         for chunk in self.index.chunks[start:whole]:
             size += chunk.size
             if end > start and size > limit:

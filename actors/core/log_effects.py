@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 
@@ -47,10 +47,10 @@ class StoreBootstrap(msgspec.Struct, frozen=True):
 class StoreBase(msgspec.Struct, frozen=True):
     """Start the log after `base`. Later entries are kept only if the log contains that entry."""
 
-    base: Base
+    base: LogBase
 
 
-class StoreGaveUp(msgspec.Struct, frozen=True):
+class StoreDiscarded(msgspec.Struct, frozen=True):
     """Record that the log was corrupt and has been discarded."""
 
 
@@ -65,6 +65,6 @@ Store = (
     | StoreCommitted
     | StoreBootstrap
     | StoreBase
-    | StoreGaveUp
+    | StoreDiscarded
     | StoreDropped
 )

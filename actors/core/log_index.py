@@ -13,13 +13,13 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
 
-def note_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
+def record_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
     """Record this entry as the first of a new epoch, and evict the oldest epochs above the limit."""
     epochs.append((position.epoch, position.sequence))
     del epochs[: -limits.REMEMBERED_EPOCHS]
 
 
-class Location(msgspec.Struct, frozen=True, gc=False):
+class RecordLocation(msgspec.Struct, frozen=True, gc=False):
     """The location of a record in the journal: its segment number, and its offset and size in bytes."""
 
     segment: int
@@ -31,7 +31,7 @@ class LogIndex:
     """The consecutive chunks that follow `base`.
 
     Only the last entry can be incomplete, and `tail` excludes it. The arguments `members`, `epochs` and `base_us`
-    describe the log up to the base (see `Base`). The caller that stores the chunks fills in `locations`.
+    describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in `locations`.
     """
 
     def __init__(
@@ -45,8 +45,8 @@ class LogIndex:
     ) -> None:
         self.base, self._base_us = base, base_us
         self.chunks: list[Chunk] = []
-        self.locations: list[Location] = []
-        self._whole = self._trimmed = 0
+        self.locations: list[RecordLocation] = []
+        self._complete_chunks = self._compacted_chunks = 0
         self._next: dict[bytes, int] = {base.digest: 0}
         self._members: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epochs: list[tuple[int, int]] = list(epochs)
@@ -54,26 +54,26 @@ class LogIndex:
             self.append(chunk)
 
     @classmethod
-    def behind(cls, base: Base, chunks: Iterable[Chunk] = ()) -> LogIndex:
+    def starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
         """Return the index of a log that starts after `base`."""
         return cls(base.position, base.members, chunks, epochs=base.epochs, base_us=base.time_us)
 
     @property
     def tail(self) -> Bookmark:
         """The position of the last complete entry, or `base` if there is none."""
-        return self.position(self._whole)
+        return self.position(self._complete_chunks)
 
     @property
     def tail_us(self) -> int:
         """The timestamp of the entry at `tail`, or 0 if the log has never had an entry."""
-        return self._time_us(self._whole)
+        return self._time_us(self._complete_chunks)
 
     @property
     def members(self) -> Members | None:
         """The newest membership in the log, whether or not it is committed. Defaults to that of the base."""
         return self._members[-1][1] if self._members else None
 
-    def found(self, members: Members) -> None:
+    def bootstrap(self, members: Members) -> None:
         """Set the initial membership. Chunks that arrived earlier are kept."""
         self._members.insert(0, (-1, members))
 
@@ -84,27 +84,27 @@ class LogIndex:
     def find(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
         end = self._next.get(position.digest)
-        return None if end is None else end - self._trimmed
+        return None if end is None else end - self._compacted_chunks
 
-    def whole(self, count: int) -> int:
+    def entry_boundary(self, count: int) -> int:
         """Round a number of chunks down to the end of a complete entry."""
         while count and not self.chunks[count - 1].last:
             count -= 1
         return count
 
-    def base_at(self, count: int) -> Base | None:
+    def base_at(self, count: int) -> LogBase | None:
         """Return the base after `count` chunks, which must end an entry. Return None if there are no members."""
         position = self.position(count)
         members = next((one for end, one in reversed(self._members) if end < count), None)
         if members is None:
             return None
         epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= position.sequence)
-        return Base(position, members, epochs, self._time_us(count))
+        return LogBase(position, members, epochs, self._time_us(count))
 
     @property
-    def first_base(self) -> Base | None:
+    def first_base(self) -> LogBase | None:
         """The log's base. If the initial membership is unknown, it has the first membership in the log."""
-        return self.base_at(0) or (Base(self.base, self._members[0][1]) if self._members else None)
+        return self.base_at(0) or (LogBase(self.base, self._members[0][1]) if self._members else None)
 
     def _time_us(self, count: int) -> int:
         return self.chunks[count - 1].time_us if count else self._base_us
@@ -126,31 +126,31 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._next[position.digest] = count + self._trimmed
+        self._next[position.digest] = count + self._compacted_chunks
         if chunk.last:
-            self._whole = count
+            self._complete_chunks = count
             if chunk.members is not None:
                 self._members.append((count - 1, chunk.members))
         if not self.epochs or self.epochs[-1][0] != position.epoch:
-            note_epoch(self.epochs, position)
+            record_epoch(self.epochs, position)
 
-    def trim(self, count: int, base: Base) -> None:
+    def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks, which end at `base`."""
         for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
             del self._next[position.digest]
         del self.chunks[:count], self.locations[:count]
-        self._trimmed += count
-        self._whole -= count
+        self._compacted_chunks += count
+        self._complete_chunks -= count
         self.base, self._base_us = base.position, base.time_us
         later = [(at - count, members) for at, members in self._members if at >= count]
         self._members = [(-1, base.members), *later]
 
-    def cut(self, count: int) -> None:
+    def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
             del self._next[chunk.position.digest]
         del self.chunks[count:], self.locations[count:]
-        self._whole = self.whole(count)
+        self._complete_chunks = self.entry_boundary(count)
         while self._members and self._members[-1][0] >= count:
             self._members.pop()
         end = self.position(count)
@@ -158,7 +158,7 @@ class LogIndex:
             self.epochs.pop()
 
 
-class Base(msgspec.Struct, frozen=True, array_like=True):
+class LogBase(msgspec.Struct, frozen=True, array_like=True):
     """The committed entry after which a log starts, with the metadata of the log up to that entry.
 
     Attributes:
@@ -172,11 +172,11 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     epochs: tuple[tuple[int, int], ...] = ()
     time_us: int = 0
 
-    def after(self, chunks: Sequence[Chunk]) -> Base:
+    def after(self, chunks: Sequence[Chunk]) -> LogBase:
         """Return the base after these chunks. They must follow this base and end with a complete entry."""
         members = next((chunk.members for chunk in reversed(chunks) if chunk.members), self.members)
         epochs = list(self.epochs)
         for chunk in chunks:
             if not epochs or epochs[-1][0] != chunk.position.epoch:
-                note_epoch(epochs, chunk.position)
-        return Base(chunks[-1].position, members, tuple(epochs), chunks[-1].time_us)
+                record_epoch(epochs, chunk.position)
+        return LogBase(chunks[-1].position, members, tuple(epochs), chunks[-1].time_us)

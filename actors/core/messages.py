@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 
@@ -47,7 +47,7 @@ class Bootstrap(Message, frozen=True):
 
     incarnation: str
     members: Members
-    base: Base | None = None
+    base: LogBase | None = None
 
 
 class Promise(Message, frozen=True):
@@ -108,7 +108,7 @@ class Rebase(Message, frozen=True):
     incarnation: str
     number: int
     epoch: int
-    base: Base
+    base: LogBase
 
 
 class Compact(Message, frozen=True):
@@ -120,7 +120,7 @@ class Compact(Message, frozen=True):
     """
 
     incarnation: str
-    held: Bookmark
+    archived: Bookmark
     epochs: tuple[tuple[int, int], ...] = ()
 
 
@@ -139,15 +139,15 @@ class Drop(Message, frozen=True):
     """Ask a follower to delete this database and never join it again. The catalogue has recorded the deletion."""
 
 
-class Check(Message, frozen=True):
+class CheckLogs(Message, frozen=True):
     """Ask a follower which of these logs it does not have. `database` is empty.
 
     Attributes:
-        holdings: Pairs of a database id and the follower's expected incarnation in that database.
+        incarnations: Pairs of a database id and the follower's expected incarnation in that database.
         committed: Empty, or a commit position for each pair. A log with another position also counts as missing.
     """
 
-    holdings: tuple[tuple[str, str], ...]
+    incarnations: tuple[tuple[str, str], ...]
     committed: tuple[Bookmark | None, ...] = ()
 
 
@@ -212,7 +212,7 @@ class Appended(Message, frozen=True):
         leased: The append renewed the lease. It does not while a request for a higher epoch waits for the lease to end.
         room: The disk has ample free space. If not, the leader should start no new writes, but appends in flight may
             still be stored.
-        founded: The log has a membership. Without one, this follower cannot promise an epoch.
+        bootstrapped: The log has a membership. Without one, this follower cannot promise an epoch.
         wall_us: The follower's wall clock when the append arrived, or 0 if it is not reported.
     """
 
@@ -221,7 +221,7 @@ class Appended(Message, frozen=True):
     position: Bookmark
     leased: bool = True
     room: bool = True
-    founded: bool = True
+    bootstrapped: bool = True
     wall_us: int = 0
 
 
@@ -246,7 +246,7 @@ class Mismatch(Message, frozen=True):
     committed: Bookmark
 
 
-class Refused(Message, frozen=True):
+class StaleEpoch(Message, frozen=True):
     """The reply to a request whose epoch is too low.
 
     Attributes:
@@ -263,12 +263,12 @@ class Unknown(Message, frozen=True):
     """The reply of a follower that has no log for the requested database and incarnation.
 
     Attributes:
-        gave_up: The follower had the log, but discarded it as corrupt.
+        discarded: The follower had the log, but discarded it as corrupt.
         dropped: The follower had the log, but the database has been deleted.
     """
 
     number: int
-    gave_up: bool = False
+    discarded: bool = False
     dropped: bool = False
 
 
@@ -293,7 +293,7 @@ class Missing(Message, frozen=True):
     after: Bookmark
     base: Bookmark
     tail: Bookmark
-    start: Base | None = None
+    start: LogBase | None = None
 
 
 class Rebased(Message, frozen=True):
@@ -321,7 +321,7 @@ class Holding(Message, frozen=True):
     lease_seconds: float
 
 
-class Lacking(Message, frozen=True):
+class MissingLogs(Message, frozen=True):
     """The ids of the databases in a `CheckLogs` request whose logs the follower does not have."""
 
     databases: tuple[str, ...]
@@ -333,7 +333,7 @@ class Diverged(Message, frozen=True):
     epoch: int
 
 
-class Released(Message, frozen=True):
+class LeaseReleased(Message, frozen=True):
     """The reply to `ReleaseLease`: the leader no longer holds a lease from this follower."""
 
 
@@ -349,14 +349,14 @@ FromFollower = (
     | Appended
     | DiskFull
     | Mismatch
-    | Refused
+    | StaleEpoch
     | Unknown
     | Chunks
     | Missing
     | Rebased
     | Compacted
     | Holding
-    | Released
+    | LeaseReleased
     | Dropped
 )
-ReplicationMessage = ToFollower | FromFollower | Follow | Diverged | Check | Lacking
+ReplicationMessage = ToFollower | FromFollower | Follow | Diverged | CheckLogs | MissingLogs

@@ -12,7 +12,7 @@ from typing import Final
 from raylite.actors.core.leader import Effect, Leader
 from raylite.actors.core.progress import Peer, State
 from raylite.actors.core.quorum import Voters
-from raylite.actors.core.sending import Bounds
+from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
@@ -21,7 +21,7 @@ RENEW_SECONDS: Final = 1.2
 """A read renews the lease if less than this is left. One read per second then never waits, even across regions."""
 IDLE_WINDOW_BYTES: Final = 16 << 10
 """The size to which an idle leader shrinks its window. Peers that lag further catch up from a follower."""
-GUEST_BOUNDS: Final = Bounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
+GUEST_BOUNDS: Final = FlowBounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
 """The flow limits of a hosted primary. A host has hundreds of windows, so each is smaller than a dedicated one."""
 
 
@@ -51,9 +51,9 @@ class OnDemandPeer(Peer):
         if not self._inflight and not self.refuses:
             self._due_since = math.inf
 
-    def sends(self, number: int, size: int, now: float) -> None:
+    def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message was sent, which makes a reply due."""
-        super().sends(number, size, now)
+        super().record_send(number, size, now)
         self._due_since = min(self._due_since, now)
 
     def acknowledge(
@@ -63,9 +63,9 @@ class OnDemandPeer(Peer):
         super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
         self._due_since = now if self._inflight else math.inf
 
-    def heard(self, now: float) -> None:
+    def record_reply(self, now: float) -> None:
         """Record a reply that is not an acknowledgement. Another reply is then due."""
-        super().heard(now)
+        super().record_reply(now)
         self._due_since = now
 
 
@@ -77,7 +77,9 @@ class _OnDemandVoters(Voters):
 class OnDemandLeader(Leader):
     """A leader that needs `tick` only while `has_work`."""
 
-    def __init__(self, database: str, adopted: Adopted, now: float, bounds: Bounds = GUEST_BOUNDS) -> None:
+    def __init__(
+        self, database: str, adopted: Adopted, now: float, bounds: FlowBounds = GUEST_BOUNDS
+    ) -> None:
         super().__init__(database, adopted, now, bounds)
         self._renew_at = -math.inf
 
@@ -90,7 +92,7 @@ class OnDemandLeader(Leader):
     def has_work(self, now: float) -> bool:
         """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
         return self.changes_members or any(
-            (peer.refuses and peer.connected) or (peer.answers(now) and self._is_unsettled(peer))
+            (peer.refuses and peer.connected) or (peer.answers(now) and self._needs_messages(peer))
             for peer in self.peers.values()
         )
 
@@ -106,21 +108,21 @@ class OnDemandLeader(Leader):
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_stuck(now):
-                effects.append(self._shipping.probe(peer, now))
+                effects.append(self._sender.probe(peer, now))
             elif peer.member is not None and peer.wants_heartbeat(now):
-                effects.append(self._shipping.heartbeat(peer, now))
+                effects.append(self._sender.heartbeat(peer, now))
         return effects
 
     def expect_absent(self, now: float) -> None:
         """Expect the followers without a connection to connect, because there is something to send to them."""
         for peer in self.peers.values():
-            if peer.state is State.AWAY and isinstance(peer, OnDemandPeer):
+            if peer.state is State.DISCONNECTED and isinstance(peer, OnDemandPeer):
                 peer.expect(now)
 
     def spread_commit(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
         return [
-            self._shipping.heartbeat(peer, now)
+            self._sender.heartbeat(peer, now)
             for peer in self.peers.values()
             if peer.state is State.STREAMING and peer.told != self.committed
         ]
@@ -138,13 +140,13 @@ class OnDemandLeader(Leader):
         effects = super().tick(now)
         if self.window.size > IDLE_WINDOW_BYTES and not self.has_work(now):
             self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)
-            effects += self._catching_up.begin_behind_window(now)
+            effects += self._catch_up.begin_for_lagging_peers(now)
         return effects
 
     def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
-        return peer.wants_heartbeat(now) and peer.answers(now) and self._is_unsettled(peer)
+        return peer.wants_heartbeat(now) and peer.answers(now) and self._needs_messages(peer)
 
-    def _is_unsettled(self, peer: Peer) -> bool:
+    def _needs_messages(self, peer: Peer) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
         if isinstance(peer, OnDemandPeer) and peer.is_awaited:
             return True

@@ -26,7 +26,7 @@ from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, Propose
 from raylite.actors.core.on_demand import OnDemandLeader
 from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import DEFAULT_BOUNDS, Bounds
+from raylite.actors.core.sending import DEFAULT_BOUNDS, FlowBounds
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -74,7 +74,7 @@ class PrimaryCore:
         directory: str,
         *,
         jitter: float,
-        bounds: Bounds = DEFAULT_BOUNDS,
+        bounds: FlowBounds = DEFAULT_BOUNDS,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
         on_demand: bool = False,
     ) -> None:
@@ -168,7 +168,9 @@ class PrimaryCore:
         self.queries = self._make_queries(self.leader, self.history)
         probes: list[Effect] = []
         # A promise has already told where the follower's log ends, so a probe would only add a round trip.
-        matching = {peer_of(one) for one, told in self.takeover.promises.items() if told.tail == adopted.tail}
+        matching = {
+            peer_of(one) for one, reported in self.takeover.promises.items() if reported.tail == adopted.tail
+        }
         for peer in sorted(self._connected):
             if self.on_demand and peer in matching and peer in self.leader.peers:
                 self.leader.peers[peer].stream_from(0, adopted.tail)
@@ -182,7 +184,7 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader:
-            return self._carry(self.leader.connected(peer_id, now), now)
+            return self._with_consequences(self.leader.connected(peer_id, now), now)
         found = [one for one in self.members.everyone if peer_of(one) == peer_id]
         return [effect for one in found for effect in self.takeover.connected(one)]
 
@@ -197,7 +199,7 @@ class PrimaryCore:
         is_leading = self.phase in (Phase.REPLAYING, Phase.OPEN) and committed.epoch <= self.epoch
         if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
-        return self._carry(self.leader.follow(replica, committed, now), now)
+        return self._with_consequences(self.leader.follow(replica, committed, now), now)
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
@@ -206,18 +208,18 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader:
-            if isinstance(reply, (m.Mismatch, m.Refused)) and (
+            if isinstance(reply, (m.Mismatch, m.StaleEpoch)) and (
                 lost := self._lost_entry(self.leader, peer_id, reply, now)
             ):
                 self.leader.isolate(peer_id, lost, now)
                 return []
-            return self._carry(self.leader.received(peer_id, reply, now), now)
+            return self._with_consequences(self.leader.received(peer_id, reply, now), now)
         found = [one for one in self.members.everyone if peer_of(one) == peer_id]
         for member in found:
             adopted = self.takeover.received(member, reply, now)
             if adopted:
                 return self.begin(adopted, now)
-        return list(self.takeover.tick(now)) if isinstance(reply, m.Refused) else []
+        return list(self.takeover.tick(now)) if isinstance(reply, m.StaleEpoch) else []
 
     def fetched(
         self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
@@ -225,13 +227,13 @@ class PrimaryCore:
         """Handle a follower's reply to `FetchChunks`. See `Leader.fetched`."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
-        return self._carry(self.leader.fetched(peer_id, reply, chunks, now), now)
+        return self._with_consequences(self.leader.fetched(peer_id, reply, chunks, now), now)
 
     def missing(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
-        return self._carry(self.leader.missing(peer_id, first, now), now)
+        return self._with_consequences(self.leader.missing(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Replicate new chunks from the database thread, in order."""
@@ -242,13 +244,13 @@ class PrimaryCore:
                 self.history.extend(chunk.position)
         if isinstance(self.leader, OnDemandLeader):
             self.leader.expect_absent(now)
-        return self._carry(self.leader.propose(chunks, now), now)
+        return self._with_consequences(self.leader.propose(chunks, now), now)
 
     def finished(self, waiting: Waiting, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until it is safe to send. See `Queries.finished`."""
         assert self.queries is not None, "a query runs only after the takeover"
         released = self.queries.finished(waiting, now)
-        return [*released, *self.renew(now)] if self.queries.leased else released
+        return [*released, *self.renew(now)] if self.queries.awaiting_lease else released
 
     def replayed(self) -> list[Effect]:
         """Open for queries now that the file has reached the `Replay` position. Return deferred proposals."""
@@ -266,7 +268,7 @@ class PrimaryCore:
         effects = list(self.leader.change_members(following, now))
         for peer in sorted((set(self.leader.peers) - known) & self._connected):
             effects += self.leader.connected(peer, now)
-        return self._carry(effects, now)
+        return self._with_consequences(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers. Call this at least ten times per minimum lease."""
@@ -275,7 +277,10 @@ class PrimaryCore:
         if self.leader is None:
             adopted = self.takeover.decide(now)
             return self.begin(adopted, now) if adopted else list(self.takeover.tick(now))
-        return [*self._carry(self.leader.tick(now), now), *(self.queries.tick(now) if self.queries else ())]
+        return [
+            *self._with_consequences(self.leader.tick(now), now),
+            *(self.queries.tick(now) if self.queries else ()),
+        ]
 
     def is_stranded(self, now: float) -> bool:
         """Return whether the only follower with the adopted tail was lost before the tail was replicated.
@@ -295,19 +300,19 @@ class PrimaryCore:
     # Steps
 
     def _lost_entry(
-        self, leader: Leader, peer_id: str, reply: m.Mismatch | m.Refused, now: float
+        self, leader: Leader, peer_id: str, reply: m.Mismatch | m.StaleEpoch, now: float
     ) -> Bookmark | None:
         """Return the follower's commit position if this log lacks it and no newer primary can have written it.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        peer, mark = leader.peers.get(peer_id), reply.committed
-        if peer is None or peer.member is None or mark is None or self.history is None:
+        peer, commit_position = leader.peers.get(peer_id), reply.committed
+        if peer is None or peer.member is None or commit_position is None or self.history is None:
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
-        is_newest = reply.epoch == leader.epoch or leader.may_answer(now) or mark == peer.conflict
-        is_lacking = not self.history.covers(mark) or self.history.contradicts(mark)
-        return mark if is_newest and is_lacking else None
+        is_newest = reply.epoch == leader.epoch or leader.may_answer(now) or commit_position == peer.conflict
+        is_lacking = not self.history.covers(commit_position) or self.history.contradicts(commit_position)
+        return commit_position if is_newest and is_lacking else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
         return take.Takeover(
@@ -321,7 +326,7 @@ class PrimaryCore:
     def _make_queries(self, leader: lead.Leader, history: History) -> Queries:
         return Queries(self.name, leader, history)
 
-    def _carry(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
+    def _with_consequences(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
         """Return the leader's effects together with the phase changes and responses that they cause."""
         carried: list[Effect] = []
         for effect in effects:
@@ -336,9 +341,9 @@ class PrimaryCore:
                 carried.append(Replay(effect.position))
             elif isinstance(effect, lead.Committed) and self.queries:
                 carried += self.queries.committed(effect.position, now)
-        if self.queries and self.queries.leased:
-            carried += self.queries.retry(now)
-            if self.queries.leased:
+        if self.queries and self.queries.awaiting_lease:
+            carried += self.queries.release_if_leased(now)
+            if self.queries.awaiting_lease:
                 carried += self.renew(now)
         return carried
 

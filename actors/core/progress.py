@@ -13,13 +13,13 @@ from raylite.policies.quorum import Member
 class State(enum.Enum):
     """The replication state of a peer.
 
-    AWAY: There is no connection.
+    DISCONNECTED: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
     STREAMING: The peer receives chunks from the window, starting at `Peer.next`.
     CATCHING_UP: The peer receives chunks that are read from another follower.
     """
 
-    AWAY = enum.auto()
+    DISCONNECTED = enum.auto()
     PROBING = enum.auto()
     STREAMING = enum.auto()
     CATCHING_UP = enum.auto()
@@ -40,13 +40,13 @@ class Peer:
         next: The ordinal of the next chunk to send.
         next_position: The position before that chunk.
         acked: The peer holds all chunks below this ordinal. A follower has also fsynced them.
-        numbers_from: The message number of the latest probe.
+        min_reply_number: The message number of the latest probe.
         refuses: The peer does not know the database, or has discarded its log.
         low: The peer reports low disk space.
-        full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
+        disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
         clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
-        reached: A position before the window that the peer acknowledged on this connection.
-        agreed: The start of the window when the latest catch-up read was requested. The source's log matches the
+        acked_before_window: A position before the window that the peer acknowledged on this connection.
+        matched: The start of the window when the latest catch-up read was requested. The source's log matches the
             leader's up to there, even if the window has moved since.
         told: The commit position in the latest append from the window.
         conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
@@ -56,37 +56,37 @@ class Peer:
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         self.id, self.member = peer_id, member
         self.next_position = position
-        self.state = State.AWAY
+        self.state = State.DISCONNECTED
         self.next = 0
         self.acked = -1
         self.clock_us: int | None = None
-        self.numbers_from = 0
+        self.min_reply_number = 0
         self.heard_at = now
-        self.acknowledged_send = float("-inf")
+        self.lease_start = float("-inf")
         self.position: Bookmark | None = None
         self.sent: Bookmark | None = None
         self._sent_at = float("-inf")
         self._inflight: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
         self._stalled = False
-        self.refuses = self.low = self.full = False
-        self.reached: Bookmark | None = None
-        self.agreed = position
+        self.refuses = self.low = self.disk_full = False
+        self.acked_before_window: Bookmark | None = None
+        self.matched = position
         self.told: Bookmark | None = None
         self.conflict: Bookmark | None = None
 
     @property
     def connected(self) -> bool:
         """Whether the leader has a connection to this peer."""
-        return self.state is not State.AWAY
+        return self.state is not State.DISCONNECTED
 
-    def has_room(self, inflight_bytes: int) -> bool:
+    def can_send(self, inflight_bytes: int) -> bool:
         """Return whether flow control allows another append. One chunk is allowed whatever its size."""
-        return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.full
+        return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.disk_full
 
     def expects(self, number: int) -> bool:
         """Return whether this message was sent at or after the latest probe."""
-        return self.connected and number >= self.numbers_from
+        return self.connected and number >= self.min_reply_number
 
     def silence(self, now: float) -> float:
         """Return for how many seconds the peer has not replied."""
@@ -105,23 +105,23 @@ class Peer:
 
     def wants_heartbeat(self, now: float) -> bool:
         """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
-        idle = self.state is State.STREAMING or (self.full and self.state is State.CATCHING_UP)
+        idle = self.state is State.STREAMING or (self.disk_full and self.state is State.CATCHING_UP)
         return idle and now - self._sent_at >= HEARTBEAT_SECONDS
 
     def wants_fetch(self) -> bool:
         """Return whether a failed catch-up read should be retried."""
-        return self.state is State.CATCHING_UP and self._stalled and not self.full
+        return self.state is State.CATCHING_UP and self._stalled and not self.disk_full
 
     def disconnect(self) -> None:
-        """Forget the messages in flight, and `reached`: a restarted peer drops an incomplete entry."""
-        self.reached = None
-        self._reset(State.AWAY)
+        """Forget the messages in flight, and `acked_before_window`: a restarted peer drops an incomplete entry."""
+        self.acked_before_window = None
+        self._reset(State.DISCONNECTED)
 
     def probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
         """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `position`?"""
         self._reset(State.PROBING)
         self.next, self.next_position = end, position
-        self.numbers_from, self._sent_at = number, now
+        self.min_reply_number, self._sent_at = number, now
 
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming at `ordinal`. The peer holds the log up to `position`."""
@@ -135,22 +135,22 @@ class Peer:
 
     def isolate(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has committed another history, and stop reading from it."""
-        self._reset(State.PROBING if self.connected else State.AWAY)
+        self._reset(State.PROBING if self.connected else State.DISCONNECTED)
         self.conflict, self.acked = committed, -1
 
     def stall(self) -> None:
         """Record a failed catch-up read. The next tick retries it."""
         self._stalled = True
 
-    def sends(self, number: int, size: int, now: float) -> None:
+    def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message with `size` bytes of chunks was sent."""
         self._inflight.append((number, size, now))
         self._inflight_bytes += size
         self._sent_at = now
 
-    def sends_fetched(self, number: int, position: Bookmark, now: float) -> None:
+    def record_forward(self, number: int, position: Bookmark, now: float) -> None:
         """Record that fetched chunks up to `position` were sent."""
-        self.sent, self.numbers_from, self._sent_at = position, number, now
+        self.sent, self.min_reply_number, self._sent_at = position, number, now
 
     def acknowledge(
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
@@ -160,21 +160,21 @@ class Peer:
         See `Appended` for `leased`, `room` and `wall_us`.
         """
         self.heard_at, self.refuses = now, False
-        self.low, self.full = not room, self.full and not room
+        self.low, self.disk_full = not room, self.disk_full and not room
         while self._inflight and self._inflight[0][0] <= number:
             answered, size, sent_at = self._inflight.popleft()
             self._inflight_bytes -= size
             if answered == number and leased:
-                self.acknowledged_send = max(self.acknowledged_send, sent_at)
+                self.lease_start = max(self.lease_start, sent_at)
             if answered == number and wall_us and now - sent_at < CLOCK_SECONDS / 2:
                 self.clock_us = wall_us - int(sent_at * 1e6)
 
-    def fill(self, now: float) -> None:
+    def record_disk_full(self, now: float) -> None:
         """Record that the peer rejected a message because its disk is full."""
-        self.heard(now)
-        self.low = self.full = True
+        self.record_reply(now)
+        self.low = self.disk_full = True
 
-    def heard(self, now: float) -> None:
+    def record_reply(self, now: float) -> None:
         """Record a reply of any kind."""
         self.heard_at, self.refuses = now, False
 

@@ -54,14 +54,14 @@ class Voters:
 
     def leased_until(self) -> float:
         """Return the time until which a quorum is certain to reject a new primary, whatever its settings."""
-        return agreed(self._deciding(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
+        return agreed(self._quorum_sets(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
 
-    def holding(self, ordinal: int) -> list[Member]:
+    def with_acked(self, ordinal: int) -> list[Member]:
         """Return the followers that have acknowledged every chunk below `ordinal`."""
         return [member for member, peer in self._followers.items() if peer.acked >= ordinal]
 
     def _lease_start(self, member: Member) -> float:
-        return self._followers[member].acknowledged_send
+        return self._followers[member].lease_start
 
     # Health
 
@@ -87,7 +87,7 @@ class Voters:
 
     def can_store(self, now: float) -> bool:
         """Return whether a responsive quorum still accepts appends."""
-        return self._is_quorum(lambda peer: not peer.full, now)
+        return self._is_quorum(lambda peer: not peer.disk_full, now)
 
     @property
     def low(self) -> list[str]:
@@ -96,9 +96,9 @@ class Voters:
 
     def _is_quorum(self, fits: Callable[[Peer], bool], now: float) -> bool:
         chosen = [member for member, peer in self._followers.items() if peer.answers(now) and fits(peer)]
-        return is_quorum(self._deciding(), chosen)
+        return is_quorum(self._quorum_sets(), chosen)
 
-    def _deciding(self) -> Members:
+    def _quorum_sets(self) -> Members:
         """Return the member sets whose quorums are needed for the lease and for admission."""
         return self.members
 

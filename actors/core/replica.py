@@ -7,19 +7,19 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_end, count_same, describe_all
+from raylite.actors.core.chunk import Chunk, check_end, common_prefix_length, describe_all
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark
 
 
-class Write(msgspec.Struct, frozen=True):
+class WriteChunks(msgspec.Struct, frozen=True):
     """Append these chunks to the replica's WAL, without making them visible to readers."""
 
     chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
 
 
-class Truncate(msgspec.Struct, frozen=True):
+class TruncateChunks(msgspec.Struct, frozen=True):
     """Remove the chunks after `position` from the replica's WAL. No reader has seen them."""
 
     position: Bookmark
@@ -38,13 +38,13 @@ class Rebuild(msgspec.Struct, frozen=True):
     reason: str
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ReplyToLeader(msgspec.Struct, frozen=True):
     """Send this reply to the leader."""
 
     message: m.FromFollower
 
 
-Effect = Write | Truncate | Publish | Rebuild | Answer
+Effect = WriteChunks | TruncateChunks | Publish | Rebuild | ReplyToLeader
 
 
 class ReplicaLog:
@@ -54,7 +54,7 @@ class ReplicaLog:
 
     Attributes:
         published: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers it.
-        held: The consecutive chunks that are written after `published`.
+        unpublished: The consecutive chunks that are written after `published`.
     """
 
     describe = staticmethod(describe_all)
@@ -62,18 +62,18 @@ class ReplicaLog:
     def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
         self.database, self.published = database, published
         self.epoch = max(epoch, published.epoch)
-        self.held: list[Chunk] = []
+        self.unpublished: list[Chunk] = []
         self.history = History(published)
 
     @property
     def tail(self) -> Bookmark:
         """The position of the last chunk written."""
-        return self.held[-1].position if self.held else self.published
+        return self.unpublished[-1].position if self.unpublished else self.published
 
     def receive(self, message: m.Append) -> list[Effect]:
         """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         if message.epoch < self.epoch:
-            return [Answer(m.Refused(self.database, message.number, self.epoch))]
+            return [ReplyToLeader(m.StaleEpoch(self.database, message.number, self.epoch))]
         chunks = self.describe(message.previous, message.chunks)
         check_end(chunks, message.position)
         self.epoch = message.epoch
@@ -81,11 +81,14 @@ class ReplicaLog:
             self.history.learn_epochs(message.epochs)
         start = self._start(message.previous, chunks)
         if start is None:
-            return [Answer(self._mismatch(message))]
+            return [ReplyToLeader(self._mismatch(message))]
         skip, kept = start
         effects = self._extend(kept, chunks[skip:], message.chunks[skip:])
         effects += self._publish(message)
-        return [*effects, Answer(m.Appended(self.database, message.number, message.epoch, message.position))]
+        return [
+            *effects,
+            ReplyToLeader(m.Appended(self.database, message.number, message.epoch, message.position)),
+        ]
 
     def diverged(self, message: m.Diverged) -> list[Effect]:
         """Handle a leader's report that its log lacks this replica's published entry."""
@@ -98,9 +101,9 @@ class ReplicaLog:
             )
         ]
 
-    def step_back(self, published: Bookmark) -> None:
+    def roll_back(self, published: Bookmark) -> None:
         """Return to the position `published` and forget all later chunks, because they could not be written."""
-        self.held.clear()
+        self.unpublished.clear()
         self.published = published
 
     def _mismatch(self, message: m.Append) -> m.Mismatch:
@@ -114,7 +117,7 @@ class ReplicaLog:
         """
         if previous.digest == self.published.digest:
             return 0, 0
-        for count, chunk in enumerate(self.held, 1):
+        for count, chunk in enumerate(self.unpublished, 1):
             if chunk.position.digest == previous.digest:
                 return 0, count
         for skip, chunk in enumerate(chunks, 1):
@@ -123,33 +126,33 @@ class ReplicaLog:
         return None
 
     def _extend(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
-        same = count_same(self.held[kept:], chunks)
+        same = common_prefix_length(self.unpublished[kept:], chunks)
         if same == len(chunks):
             return []
-        effects = self._cut(kept + same)
-        self.held += chunks[same:]
-        return [*effects, Write(chunks[same:], encoded[same:])]
+        effects = self._truncate(kept + same)
+        self.unpublished += chunks[same:]
+        return [*effects, WriteChunks(chunks[same:], encoded[same:])]
 
-    def _cut(self, count: int) -> list[Effect]:
-        if count == len(self.held):
+    def _truncate(self, count: int) -> list[Effect]:
+        if count == len(self.unpublished):
             return []
-        del self.held[count:]
-        return [Truncate(self.tail)]
+        del self.unpublished[count:]
+        return [TruncateChunks(self.tail)]
 
     def _publish(self, message: m.Append) -> list[Effect]:
         count = self._committed_count(message.committed)
         if not count:
             return []
-        for chunk in self.held[:count]:
+        for chunk in self.unpublished[:count]:
             if chunk.last:
                 self.history.extend(chunk.position)
-        self.published = self.held[count - 1].position
-        del self.held[:count]
+        self.published = self.unpublished[count - 1].position
+        del self.unpublished[:count]
         return [Publish(self.published, message.committed_us)]
 
     def _committed_count(self, committed: Bookmark) -> int:
         """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""
-        for count, chunk in enumerate(self.held, 1):
+        for count, chunk in enumerate(self.unpublished, 1):
             if chunk.last and chunk.position.digest == committed.digest:
                 return count
         return 0

@@ -23,7 +23,7 @@ class Ship(msgspec.Struct, frozen=True):
     committed: Bookmark
 
 
-class Bounds(msgspec.Struct, frozen=True):
+class FlowBounds(msgspec.Struct, frozen=True):
     """A leader's limits on memory and flow control.
 
     Attributes:
@@ -39,26 +39,26 @@ class Bounds(msgspec.Struct, frozen=True):
     ahead_chunks: int = limits.REPLICA_AHEAD_CHUNKS
 
 
-DEFAULT_BOUNDS = Bounds()
+DEFAULT_BOUNDS = FlowBounds()
 
 
-class Shipping:
+class AppendSender:
     """Builds appends, heartbeats and probes. `number` is the latest message number, shared by all peers."""
 
-    def __init__(self, window: Window, commit_index: CommitIndex, bounds: Bounds) -> None:
+    def __init__(self, window: Window, commit_index: CommitIndex, bounds: FlowBounds) -> None:
         self._window, self._commit_index, self._bounds = window, commit_index, bounds
         self.number = 0
 
-    def pump(self, peer: Peer, now: float) -> list[Ship]:
+    def send_pending(self, peer: Peer, now: float) -> list[Ship]:
         """Return the appends that the peer lacks and that flow control allows.
 
         Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
         both the entry and its commit.
         """
-        shipped: list[Ship] = []
+        appends: list[Ship] = []
         ahead = peer.member is not None or self._commit_index.uncommitted > self._bounds.ahead_chunks
         limit = self._window.end if ahead else self._commit_index.ordinal
-        while peer.next < limit and peer.has_room(self._bounds.inflight_bytes):
+        while peer.next < limit and peer.can_send(self._bounds.inflight_bytes):
             first, previous = peer.next, peer.next_position
             end, last = first + 1, self._window.chunk(first)
             size = last.size
@@ -68,23 +68,23 @@ class Shipping:
             ):
                 end, size, last = end + 1, size + following.size, following
             self.number += 1
-            peer.sends(self.number, size, now)
+            peer.record_send(self.number, size, now)
             peer.next, peer.next_position = end, last.position
-            mark = peer.told = self._mark(peer, end)
-            shipped.append(Ship(peer.id, self.number, previous, first, end, last.position, mark))
-        return shipped
+            commit_position = peer.told = self._commit_position_for(peer, end)
+            appends.append(Ship(peer.id, self.number, previous, first, end, last.position, commit_position))
+        return appends
 
-    def push(self, peer: Peer, now: float) -> list[Ship]:
-        """Like `pump`, but send at least a heartbeat, so that the peer learns the commit position immediately."""
-        return self.pump(peer, now) or [self.heartbeat(peer, now)]
+    def send_or_heartbeat(self, peer: Peer, now: float) -> list[Ship]:
+        """Return the pending appends or else a heartbeat, so that the peer learns the commit position immediately."""
+        return self.send_pending(peer, now) or [self.heartbeat(peer, now)]
 
     def heartbeat(self, peer: Peer, now: float) -> Ship:
         """Return an append without chunks, which renews the lease and carries the commit position."""
         self.number += 1
-        peer.sends(self.number, 0, now)
+        peer.record_send(self.number, 0, now)
         position = peer.next_position if peer.position is None else peer.position
-        mark = peer.told = self._mark(peer, peer.next)
-        return Ship(peer.id, self.number, position, peer.next, peer.next, position, mark)
+        commit_position = peer.told = self._commit_position_for(peer, peer.next)
+        return Ship(peer.id, self.number, position, peer.next, peer.next, position, commit_position)
 
     def probe(self, peer: Peer, now: float) -> Ship:
         """Ask the peer whether it holds the whole log."""
@@ -92,8 +92,8 @@ class Shipping:
         peer.probe(end, self._window.position(end), self.number + 1, now)
         return self.heartbeat(peer, now)
 
-    def _mark(self, peer: Peer, end: int) -> Bookmark:
+    def _commit_position_for(self, peer: Peer, end: int) -> Bookmark:
         """Return the commit position for a message that ends at `end`. For a replica it is capped at `end`."""
         if peer.member is not None or end >= self._commit_index.ordinal:
             return self._commit_index.position
-        return self._window.position(self._window.whole(end))
+        return self._window.position(self._window.entry_boundary(end))

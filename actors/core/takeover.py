@@ -45,7 +45,7 @@ class Adopted(msgspec.Struct, frozen=True):
     clock_us: int | None = None
 
 
-class _Wait(enum.Enum):
+class _WaitStage(enum.Enum):
     """The stages of a takeover that misses members after a restart. Each stage starts a new attempt."""
 
     FOR_MEMBERS = enum.auto()
@@ -104,12 +104,12 @@ class Takeover:
         self._ever_promised: set[Member] = set()
         self._restarted_at = -math.inf
         self._wait_until: float | None = None
-        self._wait = _Wait.FOR_MEMBERS
+        self._wait = _WaitStage.FOR_MEMBERS
 
     @property
     def is_blocked(self) -> bool:
         """Whether only the absent members can have the `required` entry."""
-        if self._wait is _Wait.FOR_MEMBERS or not self.awaited or self.required is None:
+        if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited or self.required is None:
             return False
         return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
 
@@ -134,7 +134,9 @@ class Takeover:
         if self.epoch <= self._highest or now < self._next_ask:
             return []
         self._next_ask = now + self._ask_interval_seconds
-        return [self._ask(member) for member in self.members.everyone if member not in self.promises]
+        return [
+            self._request_promise(member) for member in self.members.everyone if member not in self.promises
+        ]
 
     def learn(self, members: Members) -> None:
         """Ask these reported members for promises too. The membership in the newest log still decides the quorum."""
@@ -146,7 +148,7 @@ class Takeover:
         """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
         if self.adopted or self.epoch <= self._highest or member in self.promises:
             return []
-        return [self._ask(member)]
+        return [self._request_promise(member)]
 
     def received(self, member: Member, reply: m.FromFollower, now: float) -> Adopted | None:
         """Handle a follower's reply. Return the adopted log if this reply completes the takeover."""
@@ -155,8 +157,8 @@ class Takeover:
         if isinstance(reply, m.Promised):
             self._ever_promised.add(member)
         match reply:
-            case m.Refused():
-                self._refused(reply.epoch, now)
+            case m.StaleEpoch():
+                self._rejected(reply.epoch, now)
             case m.Promised() if reply.epoch == self.epoch:
                 self.promises[member] = reply
                 if reply.wall_us:
@@ -177,12 +179,12 @@ class Takeover:
         self.awaited, self._wait_until = (), None
         self._next_ask = now
 
-    def _ask(self, member: Member) -> Ask:
+    def _request_promise(self, member: Member) -> Ask:
         self._number += 1
         message = m.Promise(self.database, member.incarnation, self._number, self.epoch, self.directory)
         return Ask(member, message)
 
-    def _refused(self, promised: int, now: float) -> None:
+    def _rejected(self, promised: int, now: float) -> None:
         if promised > self._highest:
             self._highest = promised
             self._next_attempt = now if self._first else now + RETRY_SECONDS * self._jitter
@@ -200,11 +202,15 @@ class Takeover:
                 self._next_ask = 0.0
             self.members = newest
         committed = max((self.promises[member].committed for member in supporters), key=_rank)
-        is_whole = best.tail.sequence >= committed.sequence
-        if self.epoch <= self._highest or not is_whole or not is_quorum(self.members, supporters):
+        has_committed_entries = best.tail.sequence >= committed.sequence
+        if (
+            self.epoch <= self._highest
+            or not has_committed_entries
+            or not is_quorum(self.members, supporters)
+        ):
             return None
         self.awaited = self._find_awaited()
-        if self.awaited and not self._may_go_on(now):
+        if self.awaited and not self._may_proceed(now):
             return None
         clocks = sorted(self._clocks.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
@@ -235,27 +241,27 @@ class Takeover:
         answered = {*self.promises, *self._without_log}
         return tuple(member for member in self.members.everyone if member not in answered)
 
-    def _may_go_on(self, now: float) -> bool:
+    def _may_proceed(self, now: float) -> bool:
         """Advance the wait for absent members. Return whether to adopt a log without them."""
         match self._wait:
-            case _Wait.FOR_MEMBERS:
+            case _WaitStage.FOR_MEMBERS:
                 if self._wait_until is None:
                     self._wait_until = max(
                         now + limits.RESTART_GRACE_SECONDS, self._restarted_at + limits.RESTART_WAIT_SECONDS
                     )
                 if now >= self._wait_until and not self.expects_evidence:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._wait, self._highest = _Wait.FOR_REQUIRED_ENTRY, self.epoch
-            case _Wait.FOR_REQUIRED_ENTRY:
+                    self._wait, self._highest = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
+            case _WaitStage.FOR_REQUIRED_ENTRY:
                 if not self.is_blocked:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
                     least, most = limits.SKIPPED_EPOCHS_LEAST, limits.SKIPPED_EPOCHS_MOST
                     self._wait, self._highest = (
-                        _Wait.OVER,
+                        _WaitStage.OVER,
                         self.epoch + least + int((most - least) * self._jitter),
                     )
-            case _Wait.OVER:
+            case _WaitStage.OVER:
                 if self._wait_until is None:
                     self._wait_until = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.

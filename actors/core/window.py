@@ -52,7 +52,7 @@ class Window:
         """Return the ordinal of the chunk after `position`, or None if the position is outside the window."""
         return self._ordinals.get(position.digest)
 
-    def whole(self, ordinal: int) -> int:
+    def entry_boundary(self, ordinal: int) -> int:
         """Round an ordinal down to the end of a complete entry, or to the start of the window."""
         while ordinal > self.first and not self.chunk(ordinal - 1).last:
             ordinal -= 1

@@ -18,7 +18,7 @@ from typing import Protocol
 import msgspec
 
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull
@@ -30,11 +30,11 @@ _NEW_NAME = "checkpoint.new"
 _MAGIC = b"RLJC"
 _VERSION = 1
 _HEAD = struct.Struct(">4sB3xI")
-_ROOM_BYTES = 64 << 10
+_SPARE_BYTES = 64 << 10
 """The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
 
 
-class Awaited(enum.IntEnum):
+class AwaitedRecord(enum.IntEnum):
     """The record at which a database's replay resumes: its first, its JOINED, or the one that ends at its base."""
 
     NOTHING = 0
@@ -42,7 +42,7 @@ class Awaited(enum.IntEnum):
     BASE = 2
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True):
+class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
     """One database's state in a checkpoint. Before the bootstrap, `members` is None and `position` is the origin."""
 
     database: str
@@ -52,23 +52,23 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
     members: Members | None
     epochs: tuple[tuple[int, int], ...]
     time_us: int
-    awaited: Awaited
-    gave_up: bool
+    awaited: AwaitedRecord
+    discarded: bool
     dropped: bool
 
     @property
-    def base(self) -> Base | None:
+    def base(self) -> LogBase | None:
         """The base of the log, or None if the log has not been bootstrapped and so starts at its origin."""
-        return Base(self.position, self.members, self.epochs, self.time_us) if self.members else None
+        return LogBase(self.position, self.members, self.epochs, self.time_us) if self.members else None
 
 
-class State(Protocol):
+class LogState(Protocol):
     """The part of a follower's state for one database that the journal stores."""
 
     database: str
     incarnation: str
-    held: HeldLog
-    gave_up: bool
+    stored: HeldLog
+    discarded: bool
     dropped: bool
 
     @property
@@ -77,84 +77,88 @@ class State(Protocol):
         ...
 
 
-def first_needed(states: Iterable[State], newest: int) -> int:
-    """Return the oldest segment with a chunk of one of these logs, or `newest` if there is none."""
-    return min([newest, *(one for state in states if (one := state.held.oldest) is not None)])
+def first_needed(states: Iterable[LogState], newest: int) -> int:
+    """Return the oldest segment with a chunk of one of these logs, or `newest_segment` if there is none."""
+    return min([newest, *(one for state in states if (one := state.stored.oldest_segment) is not None)])
 
 
-def keep(state: State, first: int) -> Kept:
+def entry_of(state: LogState, first: int) -> CheckpointEntry:
     """Return a log's entry for a checkpoint whose oldest segment is `first`. No chunk of the log may be older."""
-    held, awaited = state.held, Awaited.NOTHING
-    if held.joined_in >= first:
-        awaited = Awaited.JOINED
-    elif held.begins_in >= first and not state.gave_up:
-        awaited = Awaited.BASE
-    start = held.start
-    position, members = held.base, start.members if start else None
+    stored, awaited = state.stored, AwaitedRecord.NOTHING
+    if stored.join_segment >= first:
+        awaited = AwaitedRecord.JOINED
+    elif stored.base_segment >= first and not state.discarded:
+        awaited = AwaitedRecord.BASE
+    start = stored.start
+    position, members = stored.base, start.members if start else None
     epochs, time_us = (start.epochs, start.time_us) if start else ((), 0)
-    return Kept(
+    return CheckpointEntry(
         state.database, state.incarnation, state.promised, position, members, epochs, time_us, awaited,
-        state.gave_up, state.dropped,
+        state.discarded, state.dropped,
     )  # fmt: skip
 
 
-def keep_deleted(database: str) -> Kept:
+def tombstone_of(database: str) -> CheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
-    return Kept(database, "", 0, origin(database), None, (), 0, Awaited.NOTHING, False, True)
+    return CheckpointEntry(database, "", 0, origin(database), None, (), 0, AwaitedRecord.NOTHING, False, True)
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     """The contents of the checkpoint file. Segments numbered below `first` are deleted, or about to be."""
 
     first: int
-    databases: tuple[Kept, ...]
+    databases: tuple[CheckpointEntry, ...]
 
     @classmethod
-    def of(cls, states: Iterable[State], first: int, deleted: Iterable[Kept] = ()) -> Checkpoint:
+    def of(
+        cls, states: Iterable[LogState], first: int, deleted: Iterable[CheckpointEntry] = ()
+    ) -> Checkpoint:
         """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
-        return cls(first, (*(keep(state, first) for state in states), *deleted))
+        return cls(first, (*(entry_of(state, first) for state in states), *deleted))
 
 
-class Assembled(msgspec.Struct, frozen=True, array_like=True):
+class EncodedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """A `Checkpoint` whose entries are already encoded. Both are stored as the same bytes."""
 
     first: int
     databases: list[msgspec.Raw]
 
 
-class Entries:
+class CheckpointBuilder:
     """The encoded entries of the next checkpoint. Only the entries of changed logs are encoded again."""
 
     def __init__(self) -> None:
         self._encoded: dict[str, msgspec.Raw] = {}
-        self._changed: dict[str, State] = {}
+        self._changed: dict[str, LogState] = {}
 
-    def changed(self, state: State) -> None:
+    def changed(self, state: LogState) -> None:
         """Record that this log has changed, so that its entry is encoded again."""
         self._changed[state.database] = state
 
     def deleted(self, database: str) -> None:
         """Replace a database's entry with a tombstone."""
         self._changed.pop(database, None)
-        self._encode(keep_deleted(database))
+        self._encode(tombstone_of(database))
 
-    def assemble(self, first: int) -> Assembled:
+    def assemble(self, first: int) -> EncodedCheckpoint:
         """Return the checkpoint whose oldest segment is `first`, which must never decrease."""
         changed, self._changed = self._changed, {}
         for state in changed.values():
-            kept = keep(state, first)
-            self._encode(kept)
-            if kept.awaited is not Awaited.NOTHING:  # the awaited record may be gone by the next checkpoint
+            entry = entry_of(state, first)
+            self._encode(entry)
+            if (
+                entry.awaited is not AwaitedRecord.NOTHING
+            ):  # the awaited record may be gone by the next checkpoint
                 self.changed(state)
-        return Assembled(first, [*self._encoded.values()])
+        return EncodedCheckpoint(first, [*self._encoded.values()])
 
-    def _encode(self, kept: Kept) -> None:
-        self._encoded[kept.database] = msgspec.Raw(msgspec.msgpack.encode(kept))
+    def _encode(self, entry: CheckpointEntry) -> None:
+        self._encoded[entry.database] = msgspec.Raw(msgspec.msgpack.encode(entry))
 
 
-def write(files: Files, directory: Path, checkpoint: Checkpoint | Assembled) -> None:
+def write(files: Files, directory: Path, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
     """Replace the checkpoint file durably and atomically. If `StorageFull` is raised, nothing has changed."""
-    data = encoded(checkpoint)
+    data = encode(checkpoint)
     with full_as_error(directory):
         descriptor = files.open(directory / _NEW_NAME, create=True)
         try:
@@ -168,9 +172,9 @@ def write(files: Files, directory: Path, checkpoint: Checkpoint | Assembled) -> 
     files.sync_directory(directory)
 
 
-def keep_room(files: Files, directory: Path) -> None:
+def reserve_space(files: Files, directory: Path) -> None:
     """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
-    size = _ROOM_BYTES
+    size = _SPARE_BYTES
     if NAME in files.names(directory):
         descriptor = files.open(directory / NAME)
         size += 2 * files.size(descriptor)
@@ -196,7 +200,7 @@ def read(files: Files, directory: Path) -> Checkpoint | None:
         files.close(descriptor)
 
 
-def encoded(checkpoint: Checkpoint | Assembled) -> bytes:
+def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
     """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
     return _HEAD.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
@@ -233,7 +237,7 @@ def decode(data: bytes) -> Checkpoint:
         ) from error
 
 
-def remove_before(files: Files, directory: Path, paths: Iterable[Path]) -> None:
+def remove_segments(files: Files, directory: Path, paths: Iterable[Path]) -> None:
     """Durably delete the segment files that a durable checkpoint has superseded."""
     gone = list(paths)
     for path in gone:

@@ -1,6 +1,6 @@
 """The durability follower actor (docs/internals/architecture.md).
 
-It opens the journal, passes replication messages to `StoredLogs`, and reports silent primaries to the registry.
+It opens the journal, passes replication messages to `LogStore`, and reports silent primaries to the registry.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raylite.actors.cold.rebuild import history_of
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.log_store import StoredLogs
-from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.log_store import LogStore
+from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform import log, progress, threads
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import Service, Surroundings
-from raylite.actors.storage.directory import Leftovers, remove_copies
+from raylite.actors.storage.directory import UnusedDirectories, remove_database_directories
 from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream.codec import Payload
@@ -41,13 +41,13 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings, copy_directory
 
 _FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
-_FORMER_PAUSE_SECONDS = 0.25
+_LEADERLESS_PAUSE_SECONDS = 0.25
 """The pause between two requests about leaderless logs, so that many such logs do not overload the registry."""
 TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
 class Follower(Service):
-    """A follower actor. `_logs` is None until the journal is open, and `_unopened` holds the error, if any."""
+    """A follower actor. `_logs` is None until the journal is open, and `_open_error` holds the error, if any."""
 
     def __init__(
         self,
@@ -64,15 +64,15 @@ class Follower(Service):
         """
         super().__init__(name, region, settings, around)
         self._directory, self._files = self.path(directory), files
-        self._logs: StoredLogs | None = None
-        self._unopened: Error | None = None
-        self._tried = asyncio.Event()
-        self._look_at, self._looking, self._unseen = 0.0, asyncio.Lock(), ""
+        self._logs: LogStore | None = None
+        self._open_error: Error | None = None
+        self._open_attempted = asyncio.Event()
+        self._next_check_at, self._check_lock, self._cold_storage_problem = 0.0, asyncio.Lock(), ""
         self.hold(self._open())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
-        await self._tried.wait()
+        await self._open_attempted.wait()
         return await super().endpoint()
 
     async def prefetch(self, database_id: str) -> None:
@@ -95,53 +95,53 @@ class Follower(Service):
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         if self._logs is None:
-            raise self._unopened or Unreachable(self.name, "the follower has not opened its journal yet")
-        if isinstance(payload, m.Check):
+            raise self._open_error or Unreachable(self.name, "the follower has not opened its journal yet")
+        if isinstance(payload, m.CheckLogs):
             return self._logs.check(payload)
         if not isinstance(payload, m.ToFollower):
             raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
             case m.Drop():
-                return self._without_copies(payload.database, self._logs.receive(payload))
-            case m.Compact() if boottime() >= self._look_at:
-                return self._trim(self._logs, payload)
+                return self._reply_after_removing_files(payload.database, self._logs.receive(payload))
+            case m.Compact() if boottime() >= self._next_check_at:
+                return self._compact(self._logs, payload)
             case _:
                 return self._logs.receive(payload)
 
-    async def _trim(self, logs: StoredLogs, payload: m.Compact) -> Payload | None:
+    async def _compact(self, logs: LogStore, payload: m.Compact) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
             async with asyncio.timeout(limits.LOG_READ_SECONDS):
-                await self._looking.acquire()
+                await self._check_lock.acquire()
         except TimeoutError:
             reason = "the follower is still checking its access to cold storage"
             raise Unreachable(self.name, reason) from None
         try:
-            if boottime() >= self._look_at:
-                await self._look(payload.database)
+            if boottime() >= self._next_check_at:
+                await self._check_cold_storage(payload.database)
         finally:
-            self._looking.release()
+            self._check_lock.release()
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
-        return await _answered(logs.receive(payload))
+        return await _await_reply(logs.receive(payload))
 
-    async def _look(self, database: str) -> None:
+    async def _check_cold_storage(self, database: str) -> None:
         """Raise if this node cannot read the system's cold storage, and record the problem for `status`."""
         settings = self.settings
         try:
             await asyncio.to_thread(open_archive, settings.cold, settings.system_id, database)
         except Error as error:
-            self._unseen = error.summary
+            self._cold_storage_problem = error.summary
             raise
-        self._unseen, self._look_at = "", boottime() + limits.COLD_TRIM_SECONDS
+        self._cold_storage_problem, self._next_check_at = "", boottime() + limits.COLD_TRIM_SECONDS
 
-    async def _without_copies(self, database: str, reply: Payload | Later[Payload]) -> Payload:
+    async def _reply_after_removing_files(self, database: str, reply: Payload | Later[Payload]) -> Payload:
         """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
-        answer = await _answered(reply)
+        answer = await _await_reply(reply)
         if isinstance(answer, m.Dropped):
             try:
-                await threads.run(remove_copies, self.path(os.path.join("databases", database)))
+                await threads.run(remove_database_directories, self.path(os.path.join("databases", database)))
             except Unreachable:
                 return m.Unknown(database, 0, dropped=True)
             await threads.run(forget, self.path("past"), database)
@@ -155,11 +155,11 @@ class Follower(Service):
         Everything recovered from the journal is durable. The journal is never opened if its directory has another
         owner, no owner or an unknown version. The follower then rejects all requests, and `status` says why.
         """
-        owner = Owner(self.name, self.settings.system_id)
+        owner = JournalOwner(self.name, self.settings.system_id)
         while self._logs is None:
             try:
                 journal = await self._open_journal(owner)
-                self._logs = StoredLogs(
+                self._logs = LogStore(
                     journal,
                     self.hold,
                     self.around.crash,
@@ -167,22 +167,22 @@ class Follower(Service):
                     lease_seconds=self.settings.config.lease_seconds,
                 )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
-                self._unopened = error
-                self._tried.set()
+                self._open_error = error
+                self._open_attempted.set()
                 return
             except StorageFull as error:
-                self._unopened = error
-                self._tried.set()
+                self._open_error = error
+                self._open_attempted.set()
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
-        self._unopened = None
-        self._tried.set()
-        self.hold(self._miss_primaries(self._logs))
+        self._open_error = None
+        self._open_attempted.set()
+        self.hold(self._report_silent_primaries(self._logs))
         self.hold(self._remove_leftovers())
         if self.settings.cold:  # without cold storage, no log is ever compacted
-            self.hold(self._leave_others(self._logs))
+            self.hold(self._drop_obsolete_logs(self._logs))
         await self._tick(self._logs)
 
-    async def _open_journal(self, owner: Owner) -> Journal:
+    async def _open_journal(self, owner: JournalOwner) -> Journal:
         def work() -> Journal:
             journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
             if kind := network_file_system(
@@ -193,13 +193,13 @@ class Follower(Service):
 
         return await threads.run(work, discard=Journal.close)
 
-    async def _tick(self, logs: StoredLogs) -> None:
+    async def _tick(self, logs: LogStore) -> None:
         while True:
             logs.tick(boottime())
             await asyncio.sleep(TICK_SECONDS)
 
-    def _room_problems(self) -> list[str]:
-        full = self._logs.full if self._logs else self._unopened
+    def _space_problems(self) -> list[str]:
+        full = self._logs.full if self._logs else self._open_error
         if full is not None:
             return [_journal_problem(full)]
         if self._logs is None or self._logs.has_room:
@@ -210,7 +210,7 @@ class Follower(Service):
             f"{_FREE_SPACE}"
         ]
 
-    async def _miss_primaries(self, logs: StoredLogs) -> None:
+    async def _report_silent_primaries(self, logs: LogStore) -> None:
         """Report primaries that were active since this start and have been silent for two leases.
 
         If the registry's own primary is silent, `Surroundings.report_silent` replaces it.
@@ -219,13 +219,13 @@ class Follower(Service):
         lease_seconds = self.settings.config.lease_seconds
         while True:
             await asyncio.sleep(lease_seconds / 4)
-            missed = logs.missed(boottime(), lease_seconds)
+            missed = logs.silent_primaries(boottime(), lease_seconds)
             reported = [name for name in missed if name not in gone][: limits.REPORTED_DATABASES]
             if reported:
                 gone.update(await self.around.report_silent(reported))
                 await asyncio.sleep(lease_seconds)
 
-    async def _leave_others(self, logs: StoredLogs) -> None:
+    async def _drop_obsolete_logs(self, logs: LogStore) -> None:
         """Drop the logs of databases that have moved to other followers.
 
         No primary compacts these logs, so they would pin all later segments until the disk is full.
@@ -233,24 +233,24 @@ class Follower(Service):
         seconds = limits.FORMER_SECONDS
         while True:
             await asyncio.sleep(seconds / 4)
-            unled = logs.unled(boottime(), seconds)
-            for start in range(0, len(unled), limits.FORMER_DATABASES):
-                if self._unseen:  # current members cannot compact without cold storage either
+            leaderless = logs.leaderless(boottime(), seconds)
+            for start in range(0, len(leaderless), limits.FORMER_DATABASES):
+                if self._cold_storage_problem:  # current members cannot compact without cold storage either
                     break
-                asked = unled[start : start + limits.FORMER_DATABASES]
+                asked = leaderless[start : start + limits.FORMER_DATABASES]
                 with suppress(Error):  # the next round asks again
                     for database in await self.around.registrar.held_by_others(self.name, asked):
                         history = await asyncio.to_thread(self._archived_history, database)
-                        if logs.is_unled(database, boottime(), seconds):
+                        if logs.is_leaderless(database, boottime(), seconds):
                             logs.leave(database, history)
-                await asyncio.sleep(_FORMER_PAUSE_SECONDS)
+                await asyncio.sleep(_LEADERLESS_PAUSE_SECONDS)
 
     def _archived_history(self, database: str) -> History | None:
         return history_of(open_archive(self.settings.cold, self.settings.system_id, database))
 
     async def _remove_leftovers(self) -> None:
         """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
-        leftovers = Leftovers(self.path("databases"))
+        leftovers = UnusedDirectories(self.path("databases"))
         while True:
             await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
@@ -264,24 +264,24 @@ class Follower(Service):
 
     async def status(self) -> ActorStatus:
         """Return the follower's state and problems."""
-        lost = self._logs.damaged if self._logs else []
+        lost = self._logs.corrupt_logs if self._logs else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "
             "automatically from the other followers"
             for database in lost
         ]
         unseen = (
-            [f"the follower cannot compact its journal without cold storage: {self._unseen}"]
-            if self._unseen
+            [f"the follower cannot compact its journal without cold storage: {self._cold_storage_problem}"]
+            if self._cold_storage_problem
             else []
         )
         conflicts = [
             f"data loss: this former follower of database {database} holds committed log entries up to "
-            f"{mark} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
+            f"{commit_position} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
             "SQLite file"
-            for database, mark in (self._logs.conflicts.items() if self._logs else ())
+            for database, commit_position in (self._logs.conflicts.items() if self._logs else ())
         ]
-        problems = (*conflicts, *damaged, *unseen, *self._room_problems(), *self.port_problems())
+        problems = (*conflicts, *damaged, *unseen, *self._space_problems(), *self.port_problems())
         state = "storing" if self._logs is not None else "opening its journal"
         return ActorStatus(
             self.name,
@@ -289,7 +289,7 @@ class Follower(Service):
             self.region,
             os.getpid(),
             state,
-            databases=self._logs.held if self._logs else 0,
+            databases=self._logs.log_count if self._logs else 0,
             problems=problems,
             syncs=self._logs.journal.syncs if self._logs else 0,
             sync_seconds=self._logs.journal.sync_seconds if self._logs else 0.0,
@@ -304,5 +304,5 @@ def _journal_problem(error: Error) -> str:
     return f"the journal cannot be opened: {error.summary}. {advice}"
 
 
-async def _answered(answer: Payload | Later[Payload]) -> Payload:
+async def _await_reply(answer: Payload | Later[Payload]) -> Payload:
     return await answer if isinstance(answer, asyncio.Future) else answer

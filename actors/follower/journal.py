@@ -16,25 +16,25 @@ from contextlib import ExitStack, contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from raylite.actors.core.log import HeldLog, Part
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log import HeldLog, UnindexedRange
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
-from raylite.actors.follower.checkpoint import Assembled, Awaited, Checkpoint, Kept
-from raylite.actors.follower.ownership import Owner, claim
+from raylite.actors.follower.checkpoint import AwaitedRecord, Checkpoint, CheckpointEntry, EncodedCheckpoint
+from raylite.actors.follower.ownership import JournalOwner, claim
 from raylite.actors.follower.records import (
     POSITION_BYTES,
     SALT_BYTES,
     SYNCED,
-    Kind,
-    Record,
-    decode_head,
-    take_apart,
+    JournalRecord,
+    RecordKind,
+    decode_record_header,
+    record_fields,
 )
-from raylite.actors.follower.recovered_log import Recovered
-from raylite.actors.follower.recovery import Fresh, Good, Recovery, read_header, scan
-from raylite.actors.follower.segment import FIRST, Header, OpenSegment
+from raylite.actors.follower.recovered_log import RecoveredLog
+from raylite.actors.follower.recovery import JournalRecovery, NewSegment, ValidRecord, read_header, scan
+from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, OpenSegment, SegmentHeader
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.storage.files import Files, RealFiles
@@ -42,9 +42,9 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
 
-KEPT_SHARE = 64
+RESERVE_DIVISOR = 64
 """The last 1/64 of a segment is reserved for small batches and compaction, in case no next segment can be created."""
-SMALL_BYTES = 1024
+SMALL_BATCH_BYTES = 1024
 """The size of the largest batch of records that may use the reserved end of a segment."""
 
 
@@ -58,8 +58,8 @@ class Journal:
 
     Attributes:
         recovered: The state of each database when the journal was opened, by id. All of it is durable.
-        oldest: The number of the oldest segment.
-        newest: The number of the segment that is being written.
+        oldest_segment: The number of the oldest segment.
+        newest_segment: The number of the segment that is being written.
         has_room: False if the latest attempt to allocate the next segment failed for lack of space.
         syncs: The number of calls to `sync` so far.
         sync_seconds: The total duration of those calls.
@@ -71,19 +71,19 @@ class Journal:
         directory: Path,
         *,
         lock: int,
-        recovery: Recovery,
+        recovery: JournalRecovery,
         current: OpenSegment,
         segment_bytes: int,
         salt: Callable[[], bytes],
     ) -> None:
-        self.recovered: dict[str, Recovered] = recovery.states
-        self.oldest = min(recovery.salts)
+        self.recovered: dict[str, RecoveredLog] = recovery.states
+        self.oldest_segment = min(recovery.salts)
         self._files, self._directory, self._lock = files, directory, lock
         self._salts, self._current = recovery.salts, current
         self._segment_bytes, self._salt = segment_bytes, salt
-        self.newest, self.has_room = current.header.number, True
+        self.newest_segment, self.has_room = current.header.number, True
         self._prepared = False
-        self._found: tuple[Part, HeldLog] | None = None
+        self._scanned_range: tuple[UnindexedRange, HeldLog] | None = None
         self._broken = ""
         self.syncs, self.sync_seconds = 0, 0.0
 
@@ -91,7 +91,7 @@ class Journal:
     def open(
         cls,
         directory: Path,
-        owner: Owner,
+        owner: JournalOwner,
         files: Files | None = None,
         *,
         segment_bytes: int = SEGMENT_BYTES,
@@ -108,18 +108,18 @@ class Journal:
             OSError: The disk failed.
         """
         files = files or RealFiles()
-        recovery = Recovery()
+        recovery = JournalRecovery()
         with ExitStack() as undo:
             lock = claim(files, directory, owner, lock_seconds)
             undo.callback(files.close, lock)
-            fresh = recovery.run(files, directory, segments.numbers(files, directory), salt())
-            log_checkpoint.remove_before(files, directory, recovery.superseded)
-            if fresh.last:
-                _give_back(files, directory, fresh)
-            if recovery.found_damage:  # before the new segment records that logs are discarded
-                quarantine.keep(files, directory)
-            current = _start(files, directory, fresh, segment_bytes)
-            log_checkpoint.keep_room(files, directory)
+            new_segment = recovery.run(files, directory, segments.numbers(files, directory), salt())
+            log_checkpoint.remove_segments(files, directory, recovery.superseded)
+            if new_segment.last:
+                _free_unused_space(files, directory, new_segment)
+            if recovery.found_corruption:  # before the new segment records that logs are discarded
+                quarantine.preserve(files, directory)
+            current = _create_first_segment(files, directory, new_segment, segment_bytes)
+            log_checkpoint.reserve_space(files, directory)
             undo.pop_all()
         return cls(
             files,
@@ -134,14 +134,14 @@ class Journal:
     @property
     def unsynced(self) -> bool:
         """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
-        return self._current.needed > self._current.synced
+        return self._current.needs_sync_up_to > self._current.synced
 
     @property
-    def unmarked(self) -> bool:
+    def needs_sync_mark(self) -> bool:
         """Whether corruption of the most recently fsynced records could still be mistaken for a torn tail."""
-        return self._current.unmarked
+        return self._current.needs_sync_mark
 
-    def reserve(self, size: int, *, trims: bool = False) -> None:
+    def reserve(self, size: int, *, for_compaction: bool = False) -> None:
         """Make sure that records totalling `size` bytes fit, by starting a new segment if necessary.
 
         On a full disk, the end of the segment is reserved for two uses. Small records, such as promises and commit
@@ -153,14 +153,18 @@ class Journal:
         """
         if self._broken:
             raise StorageFailed(str(self._directory), self._broken)
-        kept = self._current.capacity // KEPT_SHARE if size > SMALL_BYTES and not trims else 0
+        kept = (
+            self._current.capacity // RESERVE_DIVISOR
+            if size > SMALL_BATCH_BYTES and not for_compaction
+            else 0
+        )
         if size and not self._current.fits(size + kept):
-            with self._or_broken("journal write failed"):
+            with self._break_on_error("journal write failed"):
                 self._rotate(size)
 
-    def write(self, records: Sequence[Record]) -> list[Location]:
+    def write(self, records: Sequence[JournalRecord]) -> list[RecordLocation]:
         """Append records and return their locations. They are durable after the next `sync`. Raises like `reserve`."""
-        parts = [take_apart(record) for record in records]
+        parts = [record_fields(record) for record in records]
         if not self._current.fits(size := sum(one.size for one in parts)):
             self.reserve(size)
         if self._broken:
@@ -182,15 +186,15 @@ class Journal:
         self.syncs += 1
         self.sync_seconds += boottime() - began
 
-    def mark(self) -> None:
+    def write_sync_mark(self) -> None:
         """Fsync the records that need it, and follow them with a durable sync mark.
 
         Recovery can then tell corruption of those records from a torn tail. Commit positions need no fsync.
         """
-        with self._or_broken("journal write or fsync failed"):
+        with self._break_on_error("journal write or fsync failed"):
             if self.unsynced:
                 self._current.sync()  # a mark covers only earlier fsyncs, and there is space for just one
-            if self.unmarked:
+            if self.needs_sync_mark:
                 self._current.append([SYNCED])
                 self._current.sync()
 
@@ -200,7 +204,7 @@ class Journal:
         `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
         if not self._prepared and (self._nearly_full or not self.has_room):
-            with self._or_broken("journal preallocation failed"):
+            with self._break_on_error("journal preallocation failed"):
                 self._prepared = segments.prepare(self._files, self._directory, self._segment_bytes)
             self.has_room = self._prepared
 
@@ -208,11 +212,11 @@ class Journal:
     def _nearly_full(self) -> bool:
         return self._current.capacity - self._current.end < self._segment_bytes // 4
 
-    def read(self, location: Location) -> bytes:
+    def read(self, location: RecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
         return self.read_many([location])[0]
 
-    def read_many(self, locations: Sequence[Location]) -> list[bytes]:
+    def read_many(self, locations: Sequence[RecordLocation]) -> list[bytes]:
         """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
         for segment, group in groupby(locations, key=lambda location: location.segment):
@@ -220,71 +224,76 @@ class Journal:
                 found += [self._read(descriptor, location) for location in group]
         return found
 
-    def read_older(self, database: str, part: Part, after: Bookmark, limit: int) -> list[bytes] | None:
+    def read_unindexed(
+        self, database: str, part: UnindexedRange, after: Bookmark, limit: int
+    ) -> list[bytes] | None:
         """Return about `limit` bytes of chunks after `after` in an unindexed range, or None if it lacks `after`.
 
         This scans all segments of the range, unless the previous call used the same range. Only one thread may call it
         at a time. It raises `Corrupt` like `read_many`.
         """
-        if self._found is None or self._found[0] is not part:
-            self._found = None
+        if self._scanned_range is None or self._scanned_range[0] is not part:
+            self._scanned_range = None
             try:
-                self._found = part, self._search(database, part)
+                self._scanned_range = part, self._scan_range(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
                     f"segments {part.first} to {part.last}",
                     "a segment file is missing",
                 ) from error
-        log = self._found[1]
+        log = self._scanned_range[1]
         chosen = log.read(after, limit)
         return None if chosen is None else self.read_many(log.index.locations[chosen])
 
-    def _search(self, database: str, part: Part) -> HeldLog:
+    def _scan_range(self, database: str, part: UnindexedRange) -> HeldLog:
         """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
         base, some = part.start, "an incarnation"
-        state = Recovered.kept(
-            Kept(
-                database, some, 0, base.position, base.members, base.epochs, base.time_us, Awaited.NOTHING, False, False
+        state = RecoveredLog.from_checkpoint(
+            CheckpointEntry(
+                database, some, 0, base.position, base.members, base.epochs, base.time_us, AwaitedRecord.NOTHING, False,
+                False
             )
         )  # fmt: skip
         for number in range(part.first, part.last + 1):
             following = read_header(self._files, self._directory, number + 1)
             for item in scan(self._files, self._directory, number, following).items:
-                if isinstance(item, Good) and item.head.database == database:
+                if isinstance(item, ValidRecord) and item.head.database == database:
                     state.replay(
-                        item.head.kind, item.payload, Location(number, item.start, item.head.end - item.start)
+                        item.head.kind,
+                        item.payload,
+                        RecordLocation(number, item.start, item.head.end - item.start),
                     )
-        end = state.held.index.find(part.end)
+        end = state.stored.index.find(part.end)
         if end is None:
             raise Corrupt(
                 "a follower's log",
                 f"database {database}",
                 f"log entry {part.end} is missing from the journal",
             )
-        state.held.index.cut(end)
-        return state.held
+        state.stored.index.truncate(end)
+        return state.stored
 
-    def discard(self, checkpoint: Checkpoint | Assembled) -> None:
+    def delete_segments(self, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
         """Write the checkpoint and delete the segments before its first one. This is cheap if there are none.
 
         The checkpoint needs space too. If `StorageFull` is raised, nothing has changed.
         """
-        old = range(self.oldest, checkpoint.first)
+        old = range(self.oldest_segment, checkpoint.first)
         if not old:
             return
-        with self._or_broken("journal compaction failed"):
+        with self._break_on_error("journal compaction failed"):
             log_checkpoint.write(self._files, self._directory, checkpoint)
             paths = [segments.path_of(self._directory, number) for number in old if number in self._salts]
-            log_checkpoint.remove_before(self._files, self._directory, paths)
-            log_checkpoint.keep_room(self._files, self._directory)
-        self.oldest = checkpoint.first
+            log_checkpoint.remove_segments(self._files, self._directory, paths)
+            log_checkpoint.reserve_space(self._files, self._directory)
+        self.oldest_segment = checkpoint.first
 
     def close(self) -> None:
         """Fsync the journal, write a sync mark and unlock the directory. No method may be called afterwards."""
         try:
             if not self._broken:
-                self.mark()
+                self.write_sync_mark()
         finally:
             self._current.close()
             self._files.close(self._lock)
@@ -294,8 +303,8 @@ class Journal:
         old = self._current
         if old.synced < old.end:
             old.sync()
-        header = Header(old.header.number + 1, self._salt(), old.header.number, old.end, old.databases)
-        needed = max(self._segment_bytes, FIRST + size + SYNCED.size)
+        header = SegmentHeader(old.header.number + 1, self._salt(), old.header.number, old.end, old.databases)
+        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNCED.size)
         try:
             descriptor = segments.create(self._files, self._directory, header, b"", [needed])
         except StorageFull:
@@ -303,17 +312,17 @@ class Journal:
             raise
         self._salts[header.number] = header.salt
         self._current = OpenSegment(self._files, descriptor, header, set())
-        self.newest, self.has_room, self._prepared = header.number, True, False
+        self.newest_segment, self.has_room, self._prepared = header.number, True, False
         old.close()
 
-    def _read(self, descriptor: int, location: Location) -> bytes:
+    def _read(self, descriptor: int, location: RecordLocation) -> bytes:
         data = memoryview(self._files.pread(descriptor, location.size, location.offset))
-        head = decode_head(data, 0, location.offset, self._salts[location.segment])
-        if head is None or head.kind != Kind.CHUNK or head.end - head.start != len(data):
-            raise _damaged(location, "invalid record header")
+        head = decode_record_header(data, 0, location.offset, self._salts[location.segment])
+        if head is None or head.kind != RecordKind.CHUNK or head.end - head.start != len(data):
+            raise _corrupt_record(location, "invalid record header")
         payload = data[head.payload - head.start :]
         if zlib.crc32(payload) != head.checksum:
-            raise _damaged(location, "checksum mismatch")
+            raise _corrupt_record(location, "checksum mismatch")
         return bytes(payload[POSITION_BYTES:])
 
     @contextmanager
@@ -332,7 +341,7 @@ class Journal:
             self._files.close(descriptor)
 
     @contextmanager
-    def _or_broken(self, what: str) -> Generator[None]:
+    def _break_on_error(self, what: str) -> Generator[None]:
         if self._broken:
             raise StorageFailed(str(self._directory), self._broken)
         try:
@@ -346,22 +355,24 @@ class Journal:
         return StorageFailed(str(self._directory), self._broken)
 
 
-def _damaged(location: Location, reason: str) -> Corrupt:
+def _corrupt_record(location: RecordLocation, reason: str) -> Corrupt:
     return Corrupt("a follower's journal", f"segment {location.segment} offset {location.offset}", reason)
 
 
-def _start(files: Files, directory: Path, fresh: Fresh, segment_bytes: int) -> OpenSegment:
+def _create_first_segment(
+    files: Files, directory: Path, new_segment: NewSegment, segment_bytes: int
+) -> OpenSegment:
     """Durably create the segment to write to after recovery. If space is short it is smaller, so that reads work."""
-    least = FIRST + len(fresh.body)
+    least = FIRST_RECORD_OFFSET + len(new_segment.body)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
-    descriptor = segments.create(files, directory, fresh.header, fresh.body, [*sizes, least])
-    return OpenSegment(files, descriptor, fresh.header, set(fresh.databases))
+    descriptor = segments.create(files, directory, new_segment.header, new_segment.body, [*sizes, least])
+    return OpenSegment(files, descriptor, new_segment.header, set(new_segment.databases))
 
 
-def _give_back(files: Files, directory: Path, fresh: Fresh) -> None:
+def _free_unused_space(files: Files, directory: Path, new_segment: NewSegment) -> None:
     """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
-    descriptor = files.open(segments.path_of(directory, fresh.last))
+    descriptor = files.open(segments.path_of(directory, new_segment.last))
     try:
-        files.truncate(descriptor, fresh.last_end)
+        files.truncate(descriptor, new_segment.last_end)
     finally:
         files.close(descriptor)

@@ -19,12 +19,18 @@ from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreBase, StoreChunk, StoreCommitted, StoreDropped, StoreGaveUp
+from raylite.actors.core.log_effects import (
+    StoreBase,
+    StoreChunk,
+    StoreCommitted,
+    StoreDiscarded,
+    StoreDropped,
+)
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.follower.checkpoint import Entries
-from raylite.actors.follower.journal import SMALL_BYTES, Journal
-from raylite.actors.follower.pins import Pins
-from raylite.actors.follower.records import HEAD_BYTES, POSITION_BYTES, Record, StoreJoined
+from raylite.actors.follower.checkpoint import CheckpointBuilder
+from raylite.actors.follower.journal import SMALL_BATCH_BYTES, Journal
+from raylite.actors.follower.pins import SegmentPins
+from raylite.actors.follower.records import POSITION_BYTES, RECORD_HEADER_BYTES, JournalRecord, StoreJoined
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import Hold
@@ -43,19 +49,20 @@ from raylite.policies.query import to_failure
 
 Crash = Callable[[BaseException], None]
 """A function that ends the process after a disk failure. Only the next start can tell what the disk holds."""
-_ANSWERS = (core.Reply, core.Load, core.Search)
-_RECORDS = 4
+_REPLY_EFFECTS = (core.Reply, core.ReadIndexed, core.ReadUnindexed)
+_MAX_EXTRA_RECORDS = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
 
-class StoredLogs:
+class LogStore:
     """All logs in one journal.
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
 
-    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_entries` and three subsets: `_indexed`
-    has every log with chunks in memory, `_led` every log that expects heartbeats, and `_damaged` every discarded log.
+    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_checkpoint` and three subsets:
+    `_indexed` has every log with chunks in memory, `_heartbeating` every log that expects heartbeats, and `_corrupt`
+    every discarded log.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
@@ -80,35 +87,35 @@ class StoredLogs:
             database: core.FollowerLog(
                 database,
                 found.incarnation,
-                found.held,
+                found.stored,
                 promised=found.promised,
-                gave_up=found.gave_up,
+                discarded=found.discarded,
                 recovered=True,
                 started=boottime(),
                 lease_seconds=lease_seconds,
             )
             for database, found in journal.recovered.items()
-            if (found.incarnation or found.gave_up) and not found.dropped
+            if (found.incarnation or found.discarded) and not found.dropped
         }
         self._deleted = {one: None for one, found in journal.recovered.items() if found.dropped}
         journal.recovered.clear()
         self._indexed = {name: log for name, log in self._logs.items() if log.index.locations}
-        self._damaged = {name: log for name, log in self._logs.items() if log.gave_up}
-        self._led: dict[str, core.FollowerLog] = {}
-        self._pins, self._entries = Pins(), Entries()
+        self._corrupt = {name: log for name, log in self._logs.items() if log.discarded}
+        self._heartbeating: dict[str, core.FollowerLog] = {}
+        self._pins, self._checkpoint = SegmentPins(), CheckpointBuilder()
         for log in self._logs.values():
             self._changed(log)
         for database in self._deleted:
-            self._entries.deleted(database)
-        self._entries.assemble(journal.oldest)  # later, encoding all entries would delay requests
+            self._checkpoint.deleted(database)
+        self._checkpoint.assemble(journal.oldest_segment)  # later, encoding all entries would delay requests
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
         self._replies: list[tuple[Later[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
         self._committing = self._wrote = False
-        self._reached, self._trimmed = journal.newest, True
-        self._discard_at = self._prepare_at = 0.0
-        self._searching = asyncio.Lock()
+        self._seen_segment, self._may_free_segments = journal.newest_segment, True
+        self._delete_at = self._prepare_at = 0.0
+        self._scan_lock = asyncio.Lock()
 
     @property
     def has_room(self) -> bool:
@@ -116,29 +123,29 @@ class StoredLogs:
         return self.journal.has_room
 
     @property
-    def held(self) -> int:
+    def log_count(self) -> int:
         """The number of databases that have a log on this follower."""
         return len(self._logs)
 
     @property
-    def damaged(self) -> list[str]:
+    def corrupt_logs(self) -> list[str]:
         """The ids of the databases whose logs were discarded as corrupt."""
-        return [*self._damaged]
+        return [*self._corrupt]
 
-    def missed(self, now: float, seconds: float) -> list[str]:
+    def silent_primaries(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
-        self._led = {name: log for name, log in self._led.items() if log.expects_heartbeats}
-        return [name for name, log in self._led.items() if log.missed_seconds(now) >= seconds]
+        self._heartbeating = {name: log for name, log in self._heartbeating.items() if log.expects_heartbeats}
+        return [name for name, log in self._heartbeating.items() if log.lease_overdue_seconds(now) >= seconds]
 
-    def unled(self, now: float, seconds: float) -> list[str]:
+    def leaderless(self, now: float, seconds: float) -> list[str]:
         """Return the ids of databases that pin old segments and have had no leader for `seconds`.
 
         Discarded logs come first, then the others from oldest to newest.
         """
         return [
             database
-            for database in chain(sorted(self._damaged), self._pins.before(self.journal.newest))
-            if self.is_unled(database, now, seconds) and database not in self.conflicts
+            for database in chain(sorted(self._corrupt), self._pins.before(self.journal.newest_segment))
+            if self.is_leaderless(database, now, seconds) and database not in self.conflicts
         ]
 
     def leave(self, database: str, history: History | None = None) -> None:
@@ -150,26 +157,26 @@ class StoredLogs:
         if history is not None and log.conflicts_with(history):
             self.conflicts[database] = log.committed
             return
-        self.journal.reserve(SMALL_BYTES)
+        self.journal.reserve(SMALL_BATCH_BYTES)
         self._join(database)
 
-    def check(self, payload: m.Check) -> m.Lacking:
+    def check(self, payload: m.CheckLogs) -> m.MissingLogs:
         """Report which of the listed logs are missing or differ from the request. This does no disk I/O."""
         positions = chain(payload.committed, repeat(None))
         lacking = (
             name
-            for (name, incarnation), committed in zip(payload.holdings, positions, strict=False)
+            for (name, incarnation), committed in zip(payload.incarnations, positions, strict=False)
             if (log := self._logs.get(name)) is None
-            or log.gave_up
+            or log.discarded
             or log.incarnation != incarnation
             or committed not in (None, log.committed)
         )
-        return m.Lacking("", tuple(lacking))
+        return m.MissingLogs("", tuple(lacking))
 
-    def is_unled(self, database: str, now: float, seconds: float) -> bool:
+    def is_leaderless(self, database: str, now: float, seconds: float) -> bool:
         """Return whether the database has a log here that has had no leader for `seconds`."""
         log = self._logs.get(database)
-        return log is not None and log.unled_seconds(now) >= seconds
+        return log is not None and log.leaderless_seconds(now) >= seconds
 
     def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
         """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
@@ -181,7 +188,9 @@ class StoredLogs:
             self._answer(reply, self._without_log(payload))  # the deletion may not be fsynced yet
             return reply
         try:
-            self.journal.reserve(_most_bytes(payload, log), trims=isinstance(payload, m.Compact))
+            self.journal.reserve(
+                _max_bytes_written(payload, log), for_compaction=isinstance(payload, m.Compact)
+            )
             if log is None and not self.journal.has_room:
                 return to_failure(
                     self.full
@@ -190,18 +199,18 @@ class StoredLogs:
                         "there is no space for another segment file of the follower's journal",
                     )
                 )
-            if log is None or (isinstance(payload, m.Join) and log.joins_anew(payload)):
+            if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
                 self._answer(reply, self._join(payload.database))
             else:
                 log.has_room, log.wall_us = self.journal.has_room, wall_us()
                 self._carry_out(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
-                    self._led[log.database] = log
-                elif isinstance(payload, m.Promise) and log.waits:
+                    self._heartbeating[log.database] = log
+                elif isinstance(payload, m.Promise) and log.has_deferred_promise:
                     self._waiting.add(log.database)
         except StorageFull as error:
             self.full = error
-            return core.refusal_for_room(payload) or to_failure(error)
+            return core.disk_full_reply(payload) or to_failure(error)
         except StorageFailed as error:
             self._crash(error)
             raise
@@ -220,41 +229,41 @@ class StoredLogs:
         for database in sorted(self._waiting):
             log = self._logs[database]
             with suppress(StorageFull):  # the request stays deferred
-                self.journal.reserve(SMALL_BYTES)
+                self.journal.reserve(SMALL_BATCH_BYTES)
                 log.wall_us = wall_us()
                 self._carry_out(log, log.tick(now))
-            if not log.waits:
+            if not log.has_deferred_promise:
                 self._waiting.discard(database)
         if not self._wrote:
-            self.journal.mark()
+            self.journal.write_sync_mark()
         self._wrote = False
-        if self.journal.newest > self._reached:
-            self._reached = self.journal.newest
+        if self.journal.newest_segment > self._seen_segment:
+            self._seen_segment = self.journal.newest_segment
             for log in self._indexed.values():
-                log.held.forget(self._reached - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+                log.stored.unindex_before(self._seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1)
             self._indexed = {name: log for name, log in self._indexed.items() if log.index.locations}
         if self.journal.has_room or now >= self._prepare_at:
             self.journal.prepare()
             self._prepare_at = now + limits.JOURNAL_ROOM_SECONDS
             self.full = None if self.journal.has_room else self.full
-        if self._trimmed and now >= self._discard_at:
-            self._trimmed, self._discard_at = False, now + limits.JOURNAL_DISCARD_SECONDS
-            self._discard()
+        if self._may_free_segments and now >= self._delete_at:
+            self._may_free_segments, self._delete_at = False, now + limits.JOURNAL_DISCARD_SECONDS
+            self._delete_segments()
 
-    def _discard(self) -> None:
+    def _delete_segments(self) -> None:
         """Delete the segments that no log needs."""
-        first = self._pins.first_needed(self.journal.newest)
-        if first > self.journal.oldest:
+        first = self._pins.first_needed(self.journal.newest_segment)
+        if first > self.journal.oldest_segment:
             if self.journal.unsynced:
                 self.journal.sync()  # the checkpoint must not be ahead of the durable segments
             try:
-                self.journal.discard(self._entries.assemble(first))
+                self.journal.delete_segments(self._checkpoint.assemble(first))
             except StorageFull:
-                self._trimmed = True  # retry later, with a new checkpoint
+                self._may_free_segments = True  # retry later, with a new checkpoint
 
     def _changed(self, log: core.FollowerLog) -> None:
-        self._pins.move(log.database, log.held.oldest)
-        self._entries.changed(log)
+        self._pins.move(log.database, log.stored.oldest_segment)
+        self._checkpoint.changed(log)
 
     def close(self) -> None:
         """Fsync the pending writes, send their replies and close the journal."""
@@ -265,19 +274,19 @@ class StoredLogs:
         """Create a new incarnation with an empty log. It replaces any earlier incarnation."""
         incarnation = token_hex(8)
         self.conflicts.pop(database, None)
-        (location,) = self.journal.write([Record(database, StoreJoined(incarnation))])
+        (location,) = self.journal.write([JournalRecord(database, StoreJoined(incarnation))])
         self._unlist(database)
-        held = HeldLog(LogIndex(origin(database), None), joined_in=location.segment)
+        held = HeldLog(LogIndex(origin(database), None), join_segment=location.segment)
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
         )
         self._changed(self._logs[database])
-        self._trimmed = True
+        self._may_free_segments = True
         return m.Joined(database, incarnation)
 
     def _carry_out(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
-        records = [Record(log.database, one) for one in effects if not isinstance(one, _ANSWERS)]
+        records = [JournalRecord(log.database, one) for one in effects if not isinstance(one, _REPLY_EFFECTS)]
         if records:
             self._wrote = True
             try:
@@ -289,38 +298,38 @@ class StoredLogs:
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
-                    log.held.index.locations.append(location)
+                    log.stored.index.locations.append(location)
                     self._indexed[log.database] = log
                 elif isinstance(record.change, StoreBase):
-                    log.held.begins_in, self._trimmed = location.segment, True
-                elif isinstance(record.change, StoreDropped | StoreGaveUp):
-                    self._trimmed = True
-                    self._let_go(log)
+                    log.stored.base_segment, self._may_free_segments = location.segment, True
+                elif isinstance(record.change, StoreDropped | StoreDiscarded):
+                    self._may_free_segments = True
+                    self._retire(log)
             if not log.dropped:
                 self._changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.Reply):
                 self._answer(cast("Later[Payload]", effect.to), effect.message)
-            elif isinstance(effect, core.Load):
-                self._hold(self._load(log, effect))
-            elif isinstance(effect, core.Search):
-                self._hold(self._search(log, effect))
+            elif isinstance(effect, core.ReadIndexed):
+                self._hold(self._read_indexed(log, effect))
+            elif isinstance(effect, core.ReadUnindexed):
+                self._hold(self._read_unindexed(log, effect))
 
-    def _let_go(self, log: core.FollowerLog) -> None:
+    def _retire(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.dropped:
-            self._damaged[log.database] = log
+            self._corrupt[log.database] = log
         else:
             self._unlist(log.database)
             del self._logs[log.database]
             self.conflicts.pop(log.database, None)
             self._waiting.discard(log.database)
             self._deleted[log.database] = None
-            self._entries.deleted(log.database)
+            self._checkpoint.deleted(log.database)
 
     def _unlist(self, database: str) -> None:
         self._pins.move(database, None)
-        for subset in (self._indexed, self._led, self._damaged):
+        for subset in (self._indexed, self._heartbeating, self._corrupt):
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:
@@ -352,53 +361,58 @@ class StoredLogs:
 
     # Reading
 
-    async def _load(self, log: core.FollowerLog, effect: core.Load) -> None:
+    async def _read_indexed(self, log: core.FollowerLog, effect: core.ReadIndexed) -> None:
         await self._read(log, effect, partial(self.journal.read_many, effect.locations))
 
-    async def _search(self, log: core.FollowerLog, effect: core.Search) -> None:
+    async def _read_unindexed(self, log: core.FollowerLog, effect: core.ReadUnindexed) -> None:
         """Answer a read from an unindexed range. Reads run one at a time, as each loads a segment into memory."""
-        async with self._searching:
-            part = log.held.part_behind(effect.after)
+        async with self._scan_lock:
+            part = log.stored.unindexed_range_after(effect.after)
             if part is None:
-                self._answer(cast("Later[Payload]", effect.to), log.missing(effect.after))
+                self._answer(cast("Later[Payload]", effect.to), log.position_not_found(effect.after))
                 return
             await self._read(
                 log,
                 effect,
-                partial(self.journal.read_older, log.database, part, effect.after, effect.limit),
+                partial(self.journal.read_unindexed, log.database, part, effect.after, effect.limit),
             )
 
     async def _read(
-        self, log: core.FollowerLog, effect: core.Load | core.Search, read: Callable[[], list[bytes] | None]
+        self,
+        log: core.FollowerLog,
+        effect: core.ReadIndexed | core.ReadUnindexed,
+        read: Callable[[], list[bytes] | None],
     ) -> None:
         """Call `read` on a thread, and reply with the chunks that it returns."""
         try:
             chunks = await threads.run(read)
         except Corrupt as error:
             is_held = effect.after == log.base or effect.after.sequence > log.base.sequence
-            if is_held and not (log.dropped or log.gave_up):
+            if is_held and not (log.dropped or log.discarded):
                 self._crash(error)
                 return
             chunks = None  # the range was compacted during the read
         answer = (
-            log.missing(effect.after)
+            log.position_not_found(effect.after)
             if chunks is None
             else m.Chunks(log.database, effect.after, chunks, effect.tail, effect.committed)
         )
         self._answer(cast("Later[Payload]", effect.to), answer)
 
 
-def _most_bytes(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
+def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
     """Return an upper bound on the bytes that a request writes, not counting a lone commit position."""
-    record = HEAD_BYTES + len(payload.database.encode()) + POSITION_BYTES
+    record = RECORD_HEADER_BYTES + len(payload.database.encode()) + POSITION_BYTES
     match payload:
-        case m.Append() if payload.chunks or (log and payload.epoch > log.allegiance.promised):
-            return record * (_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
+        case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised):
+            return record * (_MAX_EXTRA_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
         case m.Append() | m.Inspect() | m.Read():
             return 0
         case m.Bootstrap() | m.Rebase():
-            return record * _RECORDS + len(msgspec.msgpack.encode(payload))
+            return record * _MAX_EXTRA_RECORDS + len(msgspec.msgpack.encode(payload))
         case m.Compact() if log:
-            return record * _RECORDS + 2 * len(msgspec.msgpack.encode((log.index.members, log.index.epochs)))
+            return record * _MAX_EXTRA_RECORDS + 2 * len(
+                msgspec.msgpack.encode((log.index.members, log.index.epochs))
+            )
         case _:
-            return record * _RECORDS
+            return record * _MAX_EXTRA_RECORDS

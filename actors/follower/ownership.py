@@ -21,7 +21,7 @@ _NEW_OWNER = "owner.new"
 _OWNER_BYTES = 4096
 
 
-class Owner(msgspec.Struct, frozen=True):
+class JournalOwner(msgspec.Struct, frozen=True):
     """The owner of a journal: the follower's actor name and the id of its system."""
 
     follower: str
@@ -31,7 +31,7 @@ class Owner(msgspec.Struct, frozen=True):
         return f"{self.follower} of system {self.system_id}"
 
 
-def claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
+def claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) -> int:
     """Lock the directory and return the lock's descriptor. An empty directory is durably assigned to `owner`.
 
     Raises:
@@ -43,7 +43,7 @@ def claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
         return _claim(files, directory, owner, seconds)
 
 
-def _claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
+def _claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) -> int:
     files.make_directory(directory)
     try:
         lock = files.lock(directory / LOCK, seconds)
@@ -53,12 +53,12 @@ def _claim(files: Files, directory: Path, owner: Owner, seconds: float) -> int:
         ) from error
     with ExitStack() as undo:
         undo.callback(files.close, lock)
-        _settle(files, directory, owner)
+        _check_or_assign_owner(files, directory, owner)
         undo.pop_all()
     return lock
 
 
-def _settle(files: Files, directory: Path, owner: Owner) -> None:
+def _check_or_assign_owner(files: Files, directory: Path, owner: JournalOwner) -> None:
     """Check that the directory belongs to `owner`. Assign it to `owner` if it has no owner and no segments."""
     names = files.names(directory)
     if OWNER in names:
@@ -75,7 +75,7 @@ def _settle(files: Files, directory: Path, owner: Owner) -> None:
         _write(files, directory, owner)
 
 
-def _write(files: Files, directory: Path, owner: Owner) -> None:
+def _write(files: Files, directory: Path, owner: JournalOwner) -> None:
     descriptor = files.open(directory / _NEW_OWNER, create=True)
     try:
         files.truncate(descriptor, 0)
@@ -87,10 +87,10 @@ def _write(files: Files, directory: Path, owner: Owner) -> None:
     files.sync_directory(directory)
 
 
-def _read(files: Files, directory: Path) -> Owner:
+def _read(files: Files, directory: Path) -> JournalOwner:
     descriptor = files.open(directory / OWNER)
     try:
-        return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=Owner)
+        return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=JournalOwner)
     except (ValueError, RecursionError) as error:  # includes invalid UTF-8
         raise Corrupt(
             "a follower's journal directory",

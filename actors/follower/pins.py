@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 
-class Pins:
+class SegmentPins:
     """The oldest segment of each log that has chunks. That segment and all later ones must stay."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Pins:
             self._databases.setdefault(segment, {})[database] = None
 
     def first_needed(self, newest: int) -> int:
-        """Return the oldest segment that a log needs, or `newest` if no log needs one."""
+        """Return the oldest segment that a log needs, or `newest_segment` if no log needs one."""
         return min(self._databases, default=newest)
 
     def before(self, segment: int) -> Iterator[str]:

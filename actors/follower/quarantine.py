@@ -21,7 +21,7 @@ FOLDER: Final = "quarantine"
 _NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
 
 
-def keep(files: Files, directory: Path) -> None:
+def preserve(files: Files, directory: Path) -> None:
     """Link the journal's segments and checkpoint into its quarantine, durably. Repeating this after a crash is safe.
 
     Raises:
@@ -65,7 +65,7 @@ def _fingerprint(files: Files, path: Path) -> int:
     descriptor = files.open(path)
     try:
         with suppress(OSError):
-            return zlib.adler32(files.pread(descriptor, segment.FIRST, 0))
+            return zlib.adler32(files.pread(descriptor, segment.FIRST_RECORD_OFFSET, 0))
         return 0
     finally:
         files.close(descriptor)

@@ -28,12 +28,12 @@ from raylite.actors.core.log_effects import (
     StoreBootstrap,
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base, Location
+from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.versions import check_stored, unknown_format
@@ -45,7 +45,7 @@ _FIXED = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
 CHECKSUM = struct.Struct(">I")
 _EPOCH = struct.Struct(">Q")
 POSITION_BYTES = PACKED_BYTES
-HEAD_BYTES = _FIXED.size + CHECKSUM.size
+RECORD_HEADER_BYTES = _FIXED.size + CHECKSUM.size
 ID_BYTES = 255
 
 
@@ -63,42 +63,42 @@ Change = (
     | StoreBootstrap
     | StoreBase
     | StoreJoined
-    | StoreGaveUp
+    | StoreDiscarded
     | StoreDropped
 )
 
 
-class Record(msgspec.Struct, frozen=True):
+class JournalRecord(msgspec.Struct, frozen=True):
     """One change to one database. `database` is its id, of at most 255 bytes."""
 
     database: str
     change: Change
 
 
-class Kind(enum.IntEnum):
+class RecordKind(enum.IntEnum):
     """The type of a journal record."""
 
     JOINED = 1
     BOOTSTRAPPED = 2
     PROMISED = 3
     CHUNK = 4
-    CUT = 5
+    TRUNCATED = 5
     COMMITTED = 6
-    GAVE_UP = 7
+    DISCARDED = 7
     SYNCED = 8
     REBASED = 9
     DROPPED = 11
 
 
-_KINDS = frozenset(map(int, Kind))
-LAZY = frozenset((Kind.COMMITTED, Kind.SYNCED))
+_KINDS = frozenset(map(int, RecordKind))
+NO_FSYNC_KINDS = frozenset((RecordKind.COMMITTED, RecordKind.SYNCED))
 """The kinds of record that need no fsync, because a log is still correct without them."""
 
 
-class Parts(msgspec.Struct, frozen=True, gc=False):
+class RecordFields(msgspec.Struct, frozen=True, gc=False):
     """The fields of a record that do not depend on its position. The payload is `head` followed by `body`."""
 
-    kind: Kind
+    kind: RecordKind
     database: bytes
     head: bytes = b""
     body: bytes | memoryview = b""
@@ -106,13 +106,13 @@ class Parts(msgspec.Struct, frozen=True, gc=False):
     @property
     def size(self) -> int:
         """The size of the encoded record in bytes, including its header."""
-        return HEAD_BYTES + len(self.database) + len(self.head) + len(self.body)
+        return RECORD_HEADER_BYTES + len(self.database) + len(self.head) + len(self.body)
 
 
-SYNCED = Parts(Kind.SYNCED, b"")
+SYNCED = RecordFields(RecordKind.SYNCED, b"")
 
 
-class Head(msgspec.Struct, frozen=True, gc=False):
+class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     """A decoded record header with a valid checksum. `start`, `payload` and `end` are offsets in the segment."""
 
     kind: int
@@ -125,37 +125,37 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     end: int
 
 
-def take_apart(record: Record) -> Parts:
+def record_fields(record: JournalRecord) -> RecordFields:
     """Split a record into its encoded fields, without copying a chunk's data."""
     database = record.database.encode()
     if len(database) > ID_BYTES:
         raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
     match record.change:
         case StoreChunk(chunk, encoded):
-            return Parts(Kind.CHUNK, database, chunk.position.pack(), encoded)
+            return RecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
         case StoreCommitted(position):
-            return Parts(Kind.COMMITTED, database, position.pack())
+            return RecordFields(RecordKind.COMMITTED, database, position.pack())
         case StorePromise(epoch):
-            return Parts(Kind.PROMISED, database, _EPOCH.pack(epoch))
+            return RecordFields(RecordKind.PROMISED, database, _EPOCH.pack(epoch))
         case StoreTruncate(position):
-            return Parts(Kind.CUT, database, position.pack())
+            return RecordFields(RecordKind.TRUNCATED, database, position.pack())
         case StoreBootstrap(members):
-            return Parts(Kind.BOOTSTRAPPED, database, encode_members(members))
+            return RecordFields(RecordKind.BOOTSTRAPPED, database, encode_members(members))
         case StoreBase(base):
-            return Parts(Kind.REBASED, database, msgspec.msgpack.encode(base))
+            return RecordFields(RecordKind.REBASED, database, msgspec.msgpack.encode(base))
         case StoreJoined(incarnation):
-            return Parts(Kind.JOINED, database, incarnation.encode())
-        case StoreGaveUp():
-            return Parts(Kind.GAVE_UP, database)
+            return RecordFields(RecordKind.JOINED, database, incarnation.encode())
+        case StoreDiscarded():
+            return RecordFields(RecordKind.DISCARDED, database)
         case StoreDropped():
-            return Parts(Kind.DROPPED, database)
+            return RecordFields(RecordKind.DROPPED, database)
 
 
 def check_readable(kind: int, payload: memoryview) -> None:
     """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a chunk version that is unknown."""
     if kind not in _KINDS:
         raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
-    if kind == Kind.CHUNK:
+    if kind == RecordKind.CHUNK:
         check_version(payload[POSITION_BYTES:], "a log entry in a journal")
 
 
@@ -163,23 +163,23 @@ def decode_change(kind: int, payload: memoryview) -> Change:
     """Decode the payload of any record except a CHUNK. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
-            case Kind.COMMITTED:
+            case RecordKind.COMMITTED:
                 return StoreCommitted(_only_position(payload))
-            case Kind.PROMISED:
+            case RecordKind.PROMISED:
                 return StorePromise(_EPOCH.unpack(payload)[0])
-            case Kind.CUT:
+            case RecordKind.TRUNCATED:
                 return StoreTruncate(_only_position(payload))
-            case Kind.BOOTSTRAPPED:
+            case RecordKind.BOOTSTRAPPED:
                 return StoreBootstrap(decode_members(bytes(payload)))
-            case Kind.REBASED:
-                return StoreBase(msgspec.msgpack.decode(payload, type=Base))
-            case Kind.JOINED:
+            case RecordKind.REBASED:
+                return StoreBase(msgspec.msgpack.decode(payload, type=LogBase))
+            case RecordKind.JOINED:
                 return StoreJoined(str(payload, "utf-8"))
-            case Kind.GAVE_UP if not payload:
-                return StoreGaveUp()
-            case Kind.DROPPED if not payload:
+            case RecordKind.DISCARDED if not payload:
+                return StoreDiscarded()
+            case RecordKind.DROPPED if not payload:
                 return StoreDropped()
-            case Kind.GAVE_UP | Kind.DROPPED:
+            case RecordKind.DISCARDED | RecordKind.DROPPED:
                 raise ValueError(f"payload has {len(payload)} bytes, expected none")
             case _:
                 raise Corrupt("a follower's journal", f"a record of kind {kind}", "unknown record kind")
@@ -206,7 +206,7 @@ def _only_position(payload: memoryview) -> Bookmark:
     return decode_position(payload)
 
 
-class Encoder:
+class RecordEncoder:
     """Encodes consecutive records of one segment.
 
     Each record's database is added to `databases`, even if the bytes are never written. The count can therefore be
@@ -218,7 +218,7 @@ class Encoder:
         self._buffers: list[bytes | memoryview] = []
         self.end = offset
 
-    def add(self, parts: Parts) -> Location:
+    def add(self, parts: RecordFields) -> RecordLocation:
         """Encode one more record, and return the location that it will have."""
         if parts.database:
             self._databases.add(parts.database)
@@ -228,7 +228,7 @@ class Encoder:
             MAGIC, self._salt, VERSION, parts.kind, len(parts.database), size, checksum,
             len(self._databases), self._synced,
         )  # fmt: skip
-        location = Location(self._segment, self.end, HEAD_BYTES + len(parts.database) + size)
+        location = RecordLocation(self._segment, self.end, RECORD_HEADER_BYTES + len(parts.database) + size)
         own = CHECKSUM.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end)))
         self._buffers += (fixed, own, parts.database, parts.head, parts.body)
         self.end += location.size
@@ -239,26 +239,26 @@ class Encoder:
         return b"".join((*self._buffers, bytes(zeros)))
 
 
-def decode_head(data: memoryview, index: int, offset: int, salt: bytes) -> Head | None:
+def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes) -> RecordHeader | None:
     """Decode the record header at `data[index:]`, whose offset in the segment is `offset`. Return None if invalid.
 
     Raises `UnsupportedVersion` if the header is intact but has an unknown version, because the record's validity cannot
     be judged then.
     """
-    if index + HEAD_BYTES > len(data):
+    if index + RECORD_HEADER_BYTES > len(data):
         return None
     fixed = data[index : index + _FIXED.size]
     magic, found, version, kind, id_size, size, checksum, databases, synced = _FIXED.unpack(fixed)
     if magic != MAGIC or found != salt:
         return None
-    database = data[index + HEAD_BYTES : index + HEAD_BYTES + id_size]
+    database = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
     (own,) = CHECKSUM.unpack_from(data, index + _FIXED.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
     check_stored("a journal record", version, VERSION)
-    payload = offset + HEAD_BYTES + id_size
+    payload = offset + RECORD_HEADER_BYTES + id_size
     try:
         name = str(database, "utf-8")
     except UnicodeDecodeError:
         return None
-    return Head(kind, name, checksum, databases, synced, offset, payload, payload + size)
+    return RecordHeader(kind, name, checksum, databases, synced, offset, payload, payload + size)

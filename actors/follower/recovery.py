@@ -18,28 +18,34 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log_effects import StoreGaveUp, StoreTruncate
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log_effects import StoreDiscarded, StoreTruncate
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.records import (
     MAGIC,
-    Encoder,
-    Head,
-    Kind,
-    Parts,
-    Record,
+    JournalRecord,
+    RecordEncoder,
+    RecordFields,
+    RecordHeader,
+    RecordKind,
     check_readable,
-    decode_head,
-    take_apart,
+    decode_record_header,
+    record_fields,
 )
-from raylite.actors.follower.recovered_log import Recovered
-from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, path_of
+from raylite.actors.follower.recovered_log import RecoveredLog
+from raylite.actors.follower.segment import (
+    BLOCK_BYTES,
+    FIRST_RECORD_OFFSET,
+    SegmentHeader,
+    decode_header,
+    path_of,
+)
 from raylite.actors.storage.files import Files
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 
 
-class Fresh(msgspec.Struct, frozen=True):
+class NewSegment(msgspec.Struct, frozen=True):
     """The segment that must be created to finish recovery.
 
     Attributes:
@@ -49,84 +55,90 @@ class Fresh(msgspec.Struct, frozen=True):
         last_end: The offset at which the valid records of that segment end.
     """
 
-    header: Header
+    header: SegmentHeader
     body: bytes
     databases: frozenset[bytes]
     last: int = 0
     last_end: int = 0
 
 
-class Recovery:
+class JournalRecovery:
     """Replays a journal's segments in order, without writing anything.
 
     Attributes:
         states: The recovered state of every database in the journal, by id.
         salts: The salt of each segment, by segment number.
         superseded: The segment files that the checkpoint has replaced.
-        found_damage: Whether a file is unreadable, or a log is discarded that no earlier start had discarded.
+        found_corruption: Whether a file is unreadable, or a log is discarded that no earlier start had discarded.
     """
 
     def __init__(self) -> None:
-        self.states: dict[str, Recovered] = {}
+        self.states: dict[str, RecoveredLog] = {}
         self.salts: dict[int, bytes] = {}
         self.superseded: list[Path] = []
-        self.found_damage = False
+        self.found_corruption = False
 
-    def run(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes) -> Fresh:
+    def run(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
         """Read the checkpoint and all segments. The returned segment must be durable before `states` is used.
 
         Raises `UnsupportedVersion` for anything that is intact but has an unknown version.
         """
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
-            self.states = {kept.database: Recovered.kept(kept) for kept in checkpoint.databases}
+            self.states = {
+                entry.database: RecoveredLog.from_checkpoint(entry) for entry in checkpoint.databases
+            }
             self.superseded = [path_of(directory, number) for number in numbers if number < checkpoint.first]
             numbers = numbers[len(self.superseded) :]
         elif log_checkpoint.NAME in files.names(directory):
-            self.found_damage = True
-        fresh = self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
-        self.found_damage |= any(state.gave_up and not state.noted for state in self.states.values())
-        return fresh
+            self.found_corruption = True
+        new_segment = self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
+        self.found_corruption |= any(
+            state.discarded and not state.discard_recorded for state in self.states.values()
+        )
+        return new_segment
 
-    def _read(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes, first: int) -> Fresh:
+    def _read(
+        self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes, first: int
+    ) -> NewSegment:
         headers = [read_header(files, directory, number) for number in numbers]
-        newest: Scan | None = None
+        newest: SegmentScan | None = None
         for before, number, header, following in zip(
             [first - 1, *numbers], numbers, headers, [*headers[1:], None], strict=False
         ):
             if header is not None and header.previous != before:
-                self._lose(list(self.states))  # a segment before this one is missing
+                self._discard(list(self.states))  # a segment before this one is missing
             adjacent = following is not None and following.previous == number
             newest = scan(files, directory, number, following if adjacent else None)
             self._replay(newest)
             for state in self.states.values():
-                state.forget(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+                state.unindex_before(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
         return self._begin(salt, first) if newest is None else self._continue(newest, salt)
 
-    def _begin(self, salt: bytes, first: int) -> Fresh:
-        self._lose(list(self.states))
+    def _begin(self, salt: bytes, first: int) -> NewSegment:
+        self._discard(list(self.states))
         self.salts[first] = salt
-        return Fresh(Header(first, salt, first - 1), b"", frozenset())
+        return NewSegment(SegmentHeader(first, salt, first - 1), b"", frozenset())
 
-    def _replay(self, scanned: Scan) -> None:
+    def _replay(self, scanned: SegmentScan) -> None:
         """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
         if scanned.header is None:
-            self.found_damage = True
-            self._lose(list(self.states))
+            self.found_corruption = True
+            self._discard(list(self.states))
             return
         self.salts[scanned.number] = scanned.header.salt
         lost: set[str] = set()
         for item in scanned.items:
             if item.start >= scanned.synced:
                 break
-            if isinstance(item, Bad):
-                lost |= self._concerned(item, scanned)
-            elif item.head.kind != Kind.SYNCED:
-                location = Location(scanned.number, item.start, item.head.end - item.start)
+            if isinstance(item, InvalidRange):
+                lost |= self._affected_databases(item, scanned)
+            elif item.head.kind != RecordKind.SYNCED:
+                location = RecordLocation(scanned.number, item.start, item.head.end - item.start)
                 self._apply(item, location, lost)
-        self._lose(lost)
+        self._discard(lost)
 
-    def _concerned(self, bad: Bad, scanned: Scan) -> frozenset[str]:
+    def _affected_databases(self, bad: InvalidRange, scanned: SegmentScan) -> frozenset[str]:
         """Return the databases whose records the invalid bytes may have held.
 
         Without a valid record header, that is every database in the segment.
@@ -134,15 +146,15 @@ class Recovery:
         if bad.database is not None:
             return frozenset((bad.database,))
         if scanned.databases > len(scanned.seen):
-            self.found_damage = True  # even if no other record names the affected database
+            self.found_corruption = True  # even if no other record names the affected database
             return scanned.seen.union(
                 self.states
             )  # some database has no valid record here, and it could be any
         return scanned.seen
 
-    def _apply(self, item: Good, location: Location, lost: set[str]) -> None:
+    def _apply(self, item: ValidRecord, location: RecordLocation, lost: set[str]) -> None:
         database = item.head.database
-        if item.head.kind == Kind.DROPPED:
+        if item.head.kind == RecordKind.DROPPED:
             lost.discard(database)
         if database in lost:
             return
@@ -151,56 +163,56 @@ class Recovery:
         except Corrupt:
             lost.add(database)
 
-    def _continue(self, scanned: Scan, salt: bytes) -> Fresh:
-        header = _successor(scanned, salt)
+    def _continue(self, scanned: SegmentScan, salt: bytes) -> NewSegment:
+        header = _successor_header(scanned, salt)
         self.salts[header.number] = salt
         databases: set[bytes] = set()
-        encoder = Encoder(header.number, salt, FIRST, FIRST, databases)
+        encoder = RecordEncoder(header.number, salt, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET, databases)
         lost: set[str] = set()
-        for item in scanned.live:
-            if item.head.kind != Kind.SYNCED:
-                kind, database = Kind(item.head.kind), item.head.database.encode()
-                self._apply(item, encoder.add(Parts(kind, database, b"", item.payload)), lost)
-        self._lose(lost)
-        self._tidy(encoder)
+        for item in scanned.unsynced_tail:
+            if item.head.kind != RecordKind.SYNCED:
+                kind, database = RecordKind(item.head.kind), item.head.database.encode()
+                self._apply(item, encoder.add(RecordFields(kind, database, b"", item.payload)), lost)
+        self._discard(lost)
+        self._finish_logs(encoder)
         header = msgspec.structs.replace(header, synced=encoder.end, databases=len(databases))
         last = scanned.number if scanned.header is not None else 0
-        return Fresh(header, encoder.take(), frozenset(databases), last, scanned.end)
+        return NewSegment(header, encoder.take(), frozenset(databases), last, scanned.end)
 
-    def _tidy(self, encoder: Encoder) -> None:
+    def _finish_logs(self, encoder: RecordEncoder) -> None:
         """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
         for state in self.states.values():
-            state.settle()
-            tail = state.held.index.tail
+            state.finish_replay()
+            tail = state.stored.index.tail
             if state.end != tail:
                 cut = StoreTruncate(tail)
-                state.apply(cut, encoder.add(take_apart(Record(state.database, cut))))
-            if state.gave_up and not state.noted:
-                encoder.add(take_apart(Record(state.database, StoreGaveUp())))
+                state.apply(cut, encoder.add(record_fields(JournalRecord(state.database, cut))))
+            if state.discarded and not state.discard_recorded:
+                encoder.add(record_fields(JournalRecord(state.database, StoreDiscarded())))
 
-    def _state(self, database: str) -> Recovered:
+    def _state(self, database: str) -> RecoveredLog:
         state = self.states.get(database)
         if state is None:
-            state = self.states[database] = Recovered(database)
+            state = self.states[database] = RecoveredLog(database)
         return state
 
-    def _lose(self, databases: Iterable[str]) -> None:
+    def _discard(self, databases: Iterable[str]) -> None:
         for database in databases:
-            self._state(database).lose()
+            self._state(database).discard()
 
 
-def _successor(scanned: Scan, salt: bytes) -> Header:
+def _successor_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
     """Return the header of the segment after `scanned`, or of its replacement if none of its records was fsynced."""
     old = scanned.header
-    if old is not None and scanned.synced == FIRST:
-        return msgspec.structs.replace(old, salt=salt, synced=FIRST, databases=0)
-    return Header(scanned.number + 1, salt, scanned.number, scanned.synced, scanned.databases)
+    if old is not None and scanned.synced == FIRST_RECORD_OFFSET:
+        return msgspec.structs.replace(old, salt=salt, synced=FIRST_RECORD_OFFSET, databases=0)
+    return SegmentHeader(scanned.number + 1, salt, scanned.number, scanned.synced, scanned.databases)
 
 
-class Good(msgspec.Struct, frozen=True, gc=False):
+class ValidRecord(msgspec.Struct, frozen=True, gc=False):
     """A journal record whose header and payload checksums are both valid."""
 
-    head: Head
+    head: RecordHeader
     payload: memoryview
 
     @property
@@ -209,7 +221,7 @@ class Good(msgspec.Struct, frozen=True, gc=False):
         return self.head.start
 
 
-class Bad(msgspec.Struct, frozen=True, gc=False):
+class InvalidRange(msgspec.Struct, frozen=True, gc=False):
     """A range of a segment that is not a valid record. `database` is set if the record's header is valid."""
 
     start: int
@@ -217,7 +229,7 @@ class Bad(msgspec.Struct, frozen=True, gc=False):
     database: str | None = None
 
 
-class Scan(msgspec.Struct, frozen=True):
+class SegmentScan(msgspec.Struct, frozen=True):
     """The contents of one segment.
 
     Attributes:
@@ -228,19 +240,19 @@ class Scan(msgspec.Struct, frozen=True):
     """
 
     number: int
-    header: Header | None
-    items: Sequence[Good | Bad]
+    header: SegmentHeader | None
+    items: Sequence[ValidRecord | InvalidRange]
     synced: int
     databases: int
     seen: frozenset[str]
 
     @property
-    def live(self) -> Sequence[Good]:
+    def unsynced_tail(self) -> Sequence[ValidRecord]:
         """The records that may not have been fsynced, up to the first invalid one."""
-        tail: list[Good] = []
+        tail: list[ValidRecord] = []
         for item in self.items:
             if item.start >= self.synced:
-                if isinstance(item, Bad):
+                if isinstance(item, InvalidRange):
                     break
                 tail.append(item)
         return tail
@@ -248,29 +260,29 @@ class Scan(msgspec.Struct, frozen=True):
     @property
     def end(self) -> int:
         """The offset at which the `unsynced_tail` ends."""
-        live = self.live
-        return live[-1].head.end if live else self.synced
+        unsynced_tail = self.unsynced_tail
+        return unsynced_tail[-1].head.end if unsynced_tail else self.synced
 
 
-def scan(files: Files, directory: Path, number: int, following: Header | None) -> Scan:
+def scan(files: Files, directory: Path, number: int, following: SegmentHeader | None) -> SegmentScan:
     """Read and verify one segment. `following` is the next segment's header, which states where this one ends."""
     descriptor = files.open(path_of(directory, number))
     try:
         data = _read(files, descriptor, files.size(descriptor))
     finally:
         files.close(descriptor)
-    header = decode_header(data[:FIRST], number)
+    header = decode_header(data[:FIRST_RECORD_OFFSET], number)
     if header is None:
-        return Scan(number, None, (), FIRST, 0, frozenset())
+        return SegmentScan(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
     end = following.previous_end if following else len(data)
-    return _summed_up(header, list(_items(data, header.salt, end)), end, following)
+    return _summarize(header, list(_items(data, header.salt, end)), end, following)
 
 
-def read_header(files: Files, directory: Path, number: int) -> Header | None:
+def read_header(files: Files, directory: Path, number: int) -> SegmentHeader | None:
     """Return the header of a segment, or None if it is corrupt."""
     descriptor = files.open(path_of(directory, number))
     try:
-        return decode_header(_read(files, descriptor, FIRST), number)
+        return decode_header(_read(files, descriptor, FIRST_RECORD_OFFSET), number)
     finally:
         files.close(descriptor)
 
@@ -297,44 +309,49 @@ def _read_block(files: Files, descriptor: int, size: int, offset: int) -> bytes:
         return bytes(size)
 
 
-def _summed_up(
-    header: Header, found: list[tuple[Good | Bad, Head | None]], end: int, following: Header | None
-) -> Scan:
+def _summarize(
+    header: SegmentHeader,
+    found: list[tuple[ValidRecord | InvalidRange, RecordHeader | None]],
+    end: int,
+    following: SegmentHeader | None,
+) -> SegmentScan:
     heads = [head for _, head in found if head is not None]
     synced = end if following else max((header.synced, *(head.synced for head in heads)))
     counts = (header.databases, *(head.databases for head in heads))
     databases = max(counts if following is None else (following.previous_databases, *counts))
     seen = frozenset(head.database for head in heads if head.database)
-    return Scan(header.number, header, [item for item, _ in found], synced, databases, seen)
+    return SegmentScan(header.number, header, [item for item, _ in found], synced, databases, seen)
 
 
-def _items(data: bytes, salt: bytes, end: int) -> Iterator[tuple[Good | Bad, Head | None]]:
+def _items(
+    data: bytes, salt: bytes, end: int
+) -> Iterator[tuple[ValidRecord | InvalidRange, RecordHeader | None]]:
     """Yield a segment's valid records and invalid ranges up to `end`, each with its header if that is valid."""
     view = memoryview(data)
-    offset = FIRST
+    offset = FIRST_RECORD_OFFSET
     while offset < end:
-        head = decode_head(view, offset, offset, salt)
+        head = decode_record_header(view, offset, offset, salt)
         if head is None:
-            start, offset = offset, _next(data, view, offset + 1, salt, end)
-            yield Bad(start, offset), None
+            start, offset = offset, _next_valid_header(data, view, offset + 1, salt, end)
+            yield InvalidRange(start, offset), None
         else:
             offset = min(head.end, end)
-            yield _judged(view, head, end), head
+            yield _verify_record(view, head, end), head
 
 
-def _judged(view: memoryview, head: Head, end: int) -> Good | Bad:
+def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecord | InvalidRange:
     payload = view[head.payload : head.end]
     if head.end <= min(end, len(view)) and zlib.crc32(payload) == head.checksum:
         check_readable(head.kind, payload)
-        return Good(head, payload)
-    return Bad(head.start, min(head.end, end), head.database)
+        return ValidRecord(head, payload)
+    return InvalidRange(head.start, min(head.end, end), head.database)
 
 
-def _next(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
+def _next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
     """Return the offset of the next record with a valid header, or `end` if there is none."""
     marker = MAGIC + salt
     while (offset := data.find(marker, offset, end)) >= 0:
-        if decode_head(view, offset, offset, salt) is not None:
+        if decode_record_header(view, offset, offset, salt) is not None:
             return offset
         offset += 1
     return end

@@ -19,9 +19,16 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
-from raylite.actors.follower.records import CHECKSUM, LAZY, SALT_BYTES, SYNCED, Encoder, Parts
+from raylite.actors.follower.records import (
+    CHECKSUM,
+    NO_FSYNC_KINDS,
+    SALT_BYTES,
+    SYNCED,
+    RecordEncoder,
+    RecordFields,
+)
 from raylite.actors.storage.files import Files, full_as_error, is_full
 from raylite.policies.errors import StorageFull
 from raylite.policies.limits import JOURNAL_ZERO_BYTES
@@ -30,14 +37,14 @@ from raylite.policies.versions import check_stored
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
 BLOCK_BYTES = 4096
-FIRST = 2 * BLOCK_BYTES
+FIRST_RECORD_OFFSET = 2 * BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
 _HEADER = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
 _SPARE = "spare"
 _NAME = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
 
 
-class Header(msgspec.Struct, frozen=True):
+class SegmentHeader(msgspec.Struct, frozen=True):
     """A segment header. `previous` is the number of the previous segment, or 0 for the first segment."""
 
     number: int
@@ -45,11 +52,11 @@ class Header(msgspec.Struct, frozen=True):
     previous: int = 0
     previous_end: int = 0
     previous_databases: int = 0
-    synced: int = FIRST
+    synced: int = FIRST_RECORD_OFFSET
     databases: int = 0
 
 
-def encode_header(header: Header) -> bytes:
+def encode_header(header: SegmentHeader) -> bytes:
     """Return the first two blocks of a segment, each with a copy of the header."""
     fixed = _HEADER.pack(
         _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous, header.previous_end,
@@ -58,7 +65,7 @@ def encode_header(header: Header) -> bytes:
     return (fixed + CHECKSUM.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
 
 
-def decode_header(data: bytes, number: int) -> Header | None:
+def decode_header(data: bytes, number: int) -> SegmentHeader | None:
     """Decode the header of segment `number` from its first two blocks. Return None if both copies are corrupt."""
     for start in (0, BLOCK_BYTES):
         header = _decode_copy(data[start : start + BLOCK_BYTES])
@@ -67,7 +74,7 @@ def decode_header(data: bytes, number: int) -> Header | None:
     return None
 
 
-def _decode_copy(block: bytes) -> Header | None:
+def _decode_copy(block: bytes) -> SegmentHeader | None:
     if len(block) < _HEADER.size + CHECKSUM.size or block[: len(_HEADER_MAGIC)] != _HEADER_MAGIC:
         return None
     (checksum,) = CHECKSUM.unpack_from(block, _HEADER.size)
@@ -75,7 +82,7 @@ def _decode_copy(block: bytes) -> Header | None:
         return None
     _, version, salt, number, previous, end, databases, synced, own = _HEADER.unpack_from(block)
     check_stored(f"journal segment {number}", version, _HEADER_VERSION)
-    return Header(number, salt, previous, end, databases, synced, own)
+    return SegmentHeader(number, salt, previous, end, databases, synced, own)
 
 
 def path_of(directory: Path, number: int) -> Path:
@@ -92,22 +99,22 @@ def numbers(files: Files, directory: Path) -> list[int]:
 class OpenSegment:
     """The segment that is being written. Only one thread may use it.
 
-    `needed` is the end offset of the last record that requires an fsync. `synced <= end <= capacity` always holds, and
-    there is always space for a sync mark after the last record.
+    `needs_sync_up_to` is the end offset of the last record that requires an fsync. `synced <= end <= capacity` always
+    holds, and there is always space for a sync mark after the last record.
     """
 
-    def __init__(self, files: Files, descriptor: int, header: Header, databases: set[bytes]) -> None:
+    def __init__(self, files: Files, descriptor: int, header: SegmentHeader, databases: set[bytes]) -> None:
         self._files, self._descriptor, self._databases = files, descriptor, databases
         self.header = header
         self.capacity = files.size(descriptor)
-        self.end = self.synced = self.needed = header.synced
-        self._noting = self._noted = header.synced
+        self.end = self.synced = self.needs_sync_up_to = header.synced
+        self._pending_mark = self._durable_mark = header.synced
         self._zeroed = min(self.end + JOURNAL_ZERO_BYTES, self.capacity)
 
     @property
-    def unmarked(self) -> bool:
+    def needs_sync_mark(self) -> bool:
         """Whether there are fsynced records that no durable sync mark covers yet."""
-        return min(self.needed, self.synced) > self._noted
+        return min(self.needs_sync_up_to, self.synced) > self._durable_mark
 
     @property
     def databases(self) -> int:
@@ -118,31 +125,31 @@ class OpenSegment:
         """Return whether there is space for `size` bytes of records, followed by a sync mark."""
         return self.end + size + SYNCED.size <= self.capacity
 
-    def append(self, records: Sequence[Parts]) -> list[Location]:
+    def append(self, records: Sequence[RecordFields]) -> list[RecordLocation]:
         """Write records, which must fit, with one system call. After an error the segment must not be written to."""
-        encoder = Encoder(self.header.number, self.header.salt, self.end, self.synced, self._databases)
+        encoder = RecordEncoder(self.header.number, self.header.salt, self.end, self.synced, self._databases)
         locations = [encoder.add(one) for one in records]
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
         if encoder.end > self._zeroed and encoder.end - self.end < JOURNAL_ZERO_BYTES:
             ahead = min(JOURNAL_ZERO_BYTES, self.capacity - encoder.end)
         self._files.pwrite(self._descriptor, encoder.take(zeros=ahead), self.end)
         self._zeroed = max(self._zeroed, encoder.end + ahead)
-        self.end, self._noting = encoder.end, self.synced
-        if any(one.kind not in LAZY for one in records):
-            self.needed = self.end
+        self.end, self._pending_mark = encoder.end, self.synced
+        if any(one.kind not in NO_FSYNC_KINDS for one in records):
+            self.needs_sync_up_to = self.end
         return locations
 
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
         self._files.fdatasync(self._descriptor)
-        self.synced, self._noted = self.end, self._noting
+        self.synced, self._durable_mark = self.end, self._pending_mark
 
     def close(self) -> None:
         """Close the segment file without an fsync."""
         self._files.close(self._descriptor)
 
 
-def create(files: Files, directory: Path, header: Header, body: bytes, sizes: Sequence[int]) -> int:
+def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, sizes: Sequence[int]) -> int:
     """Durably create a segment with `body` and return its descriptor. It atomically replaces one of that number.
 
     `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
@@ -153,7 +160,7 @@ def create(files: Files, directory: Path, header: Header, body: bytes, sizes: Se
         try:
             _reserve(files, descriptor, sizes)
             files.pwrite(descriptor, encode_header(header) + body, 0)
-            _zero(files, descriptor, header.synced)
+            _write_zeros(files, descriptor, header.synced)
             files.fdatasync(descriptor)
             files.rename(directory / _SPARE, path_of(directory, header.number))
         except OSError:
@@ -187,7 +194,7 @@ def _reserve(files: Files, descriptor: int, sizes: Sequence[int]) -> None:
             return
 
 
-def _zero(files: Files, descriptor: int, end: int) -> None:
+def _write_zeros(files: Files, descriptor: int, end: int) -> None:
     """Write zeros after the offset `end`, because an fsync is slower for blocks that have never been written."""
     ahead = min(JOURNAL_ZERO_BYTES, files.size(descriptor) - end)
     if ahead > 0:

@@ -135,13 +135,13 @@ class _Watched:
         connection, holdings = self._link.connection, self._holdings()
         if connection is None or not holdings:
             return
-        request = m.Check(
+        request = m.CheckLogs(
             "",
             tuple((replicator.core.database, incarnation) for replicator, incarnation in holdings),
             tuple(replicator.core.committed for replicator, _ in holdings),
         )
         reply = await connection.call(request)
-        lacking = set(reply.databases if isinstance(reply, m.Lacking) else ())
+        lacking = set(reply.databases if isinstance(reply, m.MissingLogs) else ())
         for replicator, _ in holdings:
             if replicator.is_idle:
                 replicator.core.follower_responds(self._name)

@@ -287,11 +287,11 @@ class ReplicaCopy:
         return self._applier
 
 
-Change = core.Write | core.Truncate | core.Publish
+Change = core.WriteChunks | core.TruncateChunks | core.Publish
 
 
 def _is_small(changes: Sequence[Change]) -> bool:
-    writes = [one for one in changes if isinstance(one, core.Write)]
+    writes = [one for one in changes if isinstance(one, core.WriteChunks)]
     return sum(one.size for write in writes for one in write.chunks) <= INLINE_BYTES
 
 
@@ -326,9 +326,9 @@ class Applier:
 
     def _apply(self, change: Change) -> None:
         match change:
-            case core.Write():
+            case core.WriteChunks():
                 self._file.append(change.chunks, change.encoded)
-            case core.Truncate():
+            case core.TruncateChunks():
                 self._file.cut(change.position)
             case core.Publish():
                 self._file.publish(change.position)

@@ -24,7 +24,7 @@ from typing import IO, Final
 import apsw
 import msgspec
 
-from raylite.actors.core.chunk import Chunk, Header, Pages, decode_pages
+from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.in_process import Marks
@@ -33,7 +33,7 @@ from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
-from raylite.actors.storage.files import Direct, Medium, full_as_error, full_or, is_full
+from raylite.actors.storage.files import RealWalMedium, WalMedium, full_as_error, full_or, is_full
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, start_frame
 from raylite.policies import limits
@@ -71,7 +71,7 @@ class ReplicaFile:
     """
 
     def __init__(
-        self, generation: Generation, medium: Medium | None = None, *, catches_up: bool = False
+        self, generation: Generation, medium: WalMedium | None = None, *, catches_up: bool = False
     ) -> None:
         """Open the generation's file. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
 
@@ -89,7 +89,7 @@ class ReplicaFile:
         self._broken = ""
         self._catches_up = catches_up
         self._needed: Bookmark | None = None
-        medium = medium or Direct()
+        medium = medium or RealWalMedium()
         self._marks = Marks(generation.path, medium)
         self._guard = Guard(self.database)
         try:
@@ -254,7 +254,7 @@ class ReplicaFile:
 
     # Appending
 
-    def _put(self, position: Bookmark, header: Header, pages: Pages) -> None:
+    def _put(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
         inside = bool(self._held) and not self._held[-1].last
         if position.sequence != self.tail.sequence + (not inside):
             raise self._break(f"log entry {position} cannot follow {self.tail}")
@@ -267,7 +267,7 @@ class ReplicaFile:
             written = None
         self._held.append(Held(position, header.last, header.database_pages, self._wal.end, written))
 
-    def _frames(self, position: Bookmark, header: Header, pages: Pages) -> bytearray:
+    def _frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
         count = len(pages.numbers)
         if header.page_size != PAGE_SIZE:
             raise self._break(f"log entry {position} has an unexpected page size ({header.page_size})")

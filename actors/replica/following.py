@@ -90,7 +90,7 @@ class Following:
         """Changes the file, in order; the answer, or that to come if the file's thread has other things to do first."""
         changes, answer = list[Change](), None
         for effect in effects:
-            if isinstance(effect, core.Answer):
+            if isinstance(effect, core.ReplyToLeader):
                 answer = effect.message
             elif isinstance(effect, core.Rebuild):
                 self._rebuild(effect.reason)
@@ -150,7 +150,7 @@ class Following:
             return
         self._copy.full = error
         try:
-            self.log.step_back(await self._copy.take_back())
+            self.log.roll_back(await self._copy.take_back())
         except Corrupt as damage:
             self._lose(damage)
             return

@@ -22,7 +22,7 @@ from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import DATABASE, MARKS, generations_at
-from raylite.actors.storage.files import Medium, full_or
+from raylite.actors.storage.files import WalMedium, full_or
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -54,7 +54,7 @@ class Marks:
     restarts.
     """
 
-    def __init__(self, folder: Path, medium: Medium) -> None:
+    def __init__(self, folder: Path, medium: WalMedium) -> None:
         """Create and map the file. Raises `StorageFull`."""
         path = folder / MARKS
         try:

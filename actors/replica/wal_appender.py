@@ -14,12 +14,12 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.replica.wal_index import IndexHeader, WalIndex
-from raylite.actors.storage.files import Medium
+from raylite.actors.storage.files import WalMedium
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,
+    ByteOrder,
     Checksum,
-    Order,
     WalHeader,
     frame_offset,
     native_order,
@@ -50,11 +50,11 @@ class WalAppender:
     between them are in the file and in the index. A failed `append` changes neither position.
     """
 
-    def __init__(self, wal: Path, index: WalIndex, medium: Medium) -> None:
+    def __init__(self, wal: Path, index: WalIndex, medium: WalMedium) -> None:
         """Open an empty WAL that SQLite has created."""
         self._medium, self._index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
-        self._order: Order = native_order()
+        self._order: ByteOrder = native_order()
         self._checkpoints = 0
         self._begin(index.header())
 

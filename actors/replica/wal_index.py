@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import Medium, full_or
+from raylite.actors.storage.files import WalMedium, full_or
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_order
 from raylite.policies.errors import Corrupt
 
@@ -120,7 +120,7 @@ class WalIndex:
     database.
     """
 
-    def __init__(self, path: Path, medium: Medium) -> None:
+    def __init__(self, path: Path, medium: WalMedium) -> None:
         """Map a `-shm` file that SQLite has created."""
         self._medium = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)

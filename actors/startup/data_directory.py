@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raylite.actors.follower.ownership import LOCK, OWNER, Owner
+from raylite.actors.follower.ownership import LOCK, OWNER, JournalOwner
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_as_error
@@ -329,7 +329,7 @@ def _new_record() -> SystemRecord:
 def _journal(path: Path, number: int) -> Journal | None:
     """The journal in a follower's directory; None if it has no owner yet, raises `Corrupt` if that is unreadable."""
     try:
-        owner = msgspec.json.decode((path / OWNER).read_bytes(), type=Owner)
+        owner = msgspec.json.decode((path / OWNER).read_bytes(), type=JournalOwner)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:

@@ -63,14 +63,14 @@ class Record(msgspec.Struct, frozen=True):
     def encode(self) -> bytes:
         """Encode the record as JSON with a checksum."""
         goal = str(self.goal) if self.goal else ""
-        stored = _Stored(_RECORD_VERSION, self.database_id, self.boot, str(self.certain), goal)
+        stored = _StoredRecord(_RECORD_VERSION, self.database_id, self.boot, str(self.certain), goal)
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
     def decode(cls, encoded: bytes) -> Record:
         """Decode a stored record. Raise `Corrupt` if it is invalid."""
         try:
-            stored = msgspec.json.decode(encoded, type=_Stored)
+            stored = msgspec.json.decode(encoded, type=_StoredRecord)
             goal = Bookmark.parse(stored.goal) if stored.goal else None
             certain = Bookmark.parse(stored.certain)
         except (ValueError, RecursionError, BookmarkError) as error:  # includes invalid UTF-8
@@ -88,7 +88,7 @@ class Record(msgspec.Struct, frozen=True):
         return cls(stored.database_id, stored.boot, certain, goal)
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _StoredRecord(msgspec.Struct, frozen=True):
     version: int
     database_id: str
     boot: str
@@ -131,7 +131,7 @@ class Directory:
                 raise Unreachable(
                     str(path), f"the directory is locked by another process (waited {seconds:g} s)"
                 ) from error
-            if _names(path / _LOCK, lock):
+            if _is_same_file(path / _LOCK, lock):
                 return cls(path, lock, machine.here.boot())
             os.close(lock)
 
@@ -168,7 +168,7 @@ class Directory:
             for name in sorted(os.listdir(path.parent)):
                 if name.startswith(f"{path.name}{_FRESH}"):
                     with contextlib.suppress(Unreachable):  # its owner is still running
-                        _remove_copy(path.parent / name)
+                        _remove_directory(path.parent / name)
             undo.pop_all()
         return directory
 
@@ -206,13 +206,13 @@ class Directory:
     def read_keys(self, certain: Bookmark) -> Keys:
         """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
         try:
-            return open_keys(certain, (self.path / _KEYS).read_bytes())
+            return decode_keys_file(certain, (self.path / _KEYS).read_bytes())
         except (FileNotFoundError, Corrupt):
             return Keys(certain.sequence)
 
     def write_keys(self, certain: Bookmark, keys: Keys) -> None:
         """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
-        sealed = seal_keys(certain, keys)
+        sealed = encode_keys_file(certain, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
                 os.open(self.path / _KEYS, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
@@ -269,35 +269,35 @@ def scratch_folder(directory: Path) -> Path:
     return directory / f"{_SCRATCH}{token_hex(8)}"
 
 
-def generations_at(place: Path) -> list[Path]:
+def generations_at(path: Path) -> list[Path]:
     """Return the generation folders in a database directory and in the substitute directories beside it."""
-    places = [place, *place.parent.glob(f"{place.name}{_FRESH}*")]
-    return [folder for one in places for folder in one.glob(f"{_FOLDER}*")]
+    paths = [path, *path.parent.glob(f"{path.name}{_FRESH}*")]
+    return [folder for one in paths for folder in one.glob(f"{_FOLDER}*")]
 
 
-def seal_keys(certain: Bookmark, keys: Keys) -> bytes:
+def encode_keys_file(certain: Bookmark, keys: Keys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(certain).encode() + keys.encode()
     return blake2b(body, digest_size=_CHECK_BYTES).digest() + body
 
 
-def open_keys(certain: Bookmark, data: bytes) -> Keys:
+def decode_keys_file(certain: Bookmark, data: bytes) -> Keys:
     """Decode a `keys` file. Raise `Corrupt` if it is invalid, or was saved at a position other than `applied`.
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
     """
     check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
-    place = str(certain).encode()
-    if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(place):
+    position = str(certain).encode()
+    if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(position):
         raise Corrupt(
             "the stored idempotency keys",
             f"at bookmark {certain}",
             "the checksum is wrong, or the keys were saved at a different bookmark",
         )
-    return Keys.decode(body[len(place) :], certain.sequence)
+    return Keys.decode(body[len(position) :], certain.sequence)
 
 
-def _names(path: Path, descriptor: int) -> bool:
+def _is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether `path` still names the open file, which another process may have removed."""
     try:
         found = path.stat()
@@ -307,7 +307,7 @@ def _names(path: Path, descriptor: int) -> bool:
     return (found.st_dev, found.st_ino) == (mine.st_dev, mine.st_ino)
 
 
-def dismiss_readers(folder: Path) -> None:
+def stop_readers(folder: Path) -> None:
     """Stop in-process reads of the database in this folder, and wait for the running ones to end.
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
@@ -330,34 +330,34 @@ def dismiss_readers(folder: Path) -> None:
 def remove_generation(folder: Path) -> None:
     """Delete a generation, after stopping its readers. With some files gone, they would take old data as current."""
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
-        dismiss_readers(folder)
+        stop_readers(folder)
     shutil.rmtree(folder)
 
 
-def remove_copies(folder: Path) -> None:
+def remove_database_directories(folder: Path) -> None:
     """Delete `folder`, which has the directories of one database's primary and replicas on this node. This blocks.
 
     Raises `Unreachable` while another process uses or removes one of them, and OSError if the disk fails.
     """
     with contextlib.suppress(FileNotFoundError):  # another follower of this node was quicker
         for copy in folder.iterdir():
-            _remove_copy(copy)
+            _remove_directory(copy)
         _remove_empty(folder)
 
 
-def _remove_copy(place: Path) -> None:
+def _remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
-    directory = Directory.claim(place, 0)
+    directory = Directory.claim(path, 0)
     try:
         for generation in directory.folders():
             with contextlib.suppress(OSError):
                 remove_generation(generation)
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(path, ignore_errors=True)
     finally:
         directory.release()
 
 
-class Leftovers:
+class UnusedDirectories:
     """Deletes the unused database directories on a node, such as those of a database that woke on another node.
 
     Every new owner of a directory creates a generation. `_since` holds the `boottime` at which each directory's newest
@@ -375,7 +375,7 @@ class Leftovers:
             self._since[generation] = now  # if it is still in use, wait a full period before the next attempt
             copy = (self._databases / generation).parent
             with contextlib.suppress(Error, OSError):
-                _remove_copy(copy)
+                _remove_directory(copy)
                 copy.parent.rmdir()
 
     def _newest_generations(self) -> Iterator[str]:

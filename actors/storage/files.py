@@ -1,4 +1,4 @@
-"""Ports to the disk, so that tests can count and fail each call: `Files` for a journal, `Medium` for a replica."""
+"""Ports to the disk, so that tests can count and fail each call: `Files` for a journal, `WalMedium` for a replica."""
 
 from __future__ import annotations
 
@@ -181,13 +181,13 @@ class RealFiles:
         with ExitStack() as undo:
             descriptor = self.open(path, create=True)
             undo.callback(os.close, descriptor)
-            while not _locked(descriptor, deadline):
+            while not _try_lock(descriptor, deadline):
                 machine.here.sleep(_LOCK_RETRY_SECONDS)
             undo.pop_all()
         return descriptor
 
 
-def _locked(descriptor: int, deadline: float) -> bool:
+def _try_lock(descriptor: int, deadline: float) -> bool:
     """Try to lock a file and return whether that succeeded. After the deadline, raise `BlockingIOError` instead."""
     try:
         machine.here.lock_file(descriptor)
@@ -198,7 +198,7 @@ def _locked(descriptor: int, deadline: float) -> bool:
     return True
 
 
-class Medium(Protocol):
+class WalMedium(Protocol):
     """The operations with which a replica writes SQLite's `-wal` and `-shm` files.
 
     Once `barrier` has returned, every other process sees the writes in the order of the calls.
@@ -217,23 +217,23 @@ class Medium(Protocol):
         """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
 
 
-class Direct:
-    """The implementation of `Medium` that writes to real files and memory."""
+class RealWalMedium:
+    """The implementation of `WalMedium` that writes to real files and memory."""
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
-        """See `Medium.write`."""
+        """See `WalMedium.write`."""
         write_all(fd, data, offset, "a replica's WAL")
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """See `Medium.put`."""
+        """See `WalMedium.put`."""
         cells[index] = value
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:
-        """See `Medium.copy`."""
+        """See `WalMedium.copy`."""
         target[offset : offset + len(data)] = data
 
     def barrier(self) -> None:
-        """See `Medium.barrier`."""
+        """See `WalMedium.barrier`."""
         machine.here.memory_barrier()
 
 

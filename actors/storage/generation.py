@@ -26,13 +26,13 @@ import msgspec
 
 from raylite.actors.core.chunk import decode_pages, describe, notes_of
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.storage.directory import DATABASE, Directory, Record, dismiss_readers, remove_generation
+from raylite.actors.storage.directory import DATABASE, Directory, Record, remove_generation, stop_readers
 from raylite.actors.storage.files import full_or, write_all
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
 
-_COUNT_AT: Final = 28
+_PAGE_COUNT_OFFSET: Final = 28
 
 
 class Generation:
@@ -60,8 +60,8 @@ class Generation:
         If the record has a goal, the file may contain partly applied entries (see `Record`).
         """
         try:
-            record, database = _examine(directory, database_id)
-            dismiss_readers(database.parent)
+            record, database = _find_database_file(directory, database_id)
+            stop_readers(database.parent)
         except Corrupt as error:
             return cls.anew(directory, database_id, error.summary)
         if record is None:
@@ -72,7 +72,7 @@ class Generation:
         generation = cls(directory, folder, record, "", is_new=False)
         if record.goal:
             try:
-                generation._lengthen()
+                generation._extend_to_header_size()
             except OSError as error:
                 return cls.anew(directory, database_id, f"page 1 gives an invalid database size: {error}")
         return generation
@@ -87,7 +87,7 @@ class Generation:
             except OSError as error:
                 raise full_or(error, str(path)) from error
 
-        return cls._made(directory, Record(database_id, directory.boot, origin(database_id)), write, doubt)
+        return cls._create(directory, Record(database_id, directory.boot, origin(database_id)), write, doubt)
 
     @classmethod
     def seed(cls, path: Path, database_id: str, certain: Bookmark, write: Callable[[Path], None]) -> None:
@@ -97,7 +97,7 @@ class Generation:
         """
         directory = Directory.claim(path, 0)
         try:
-            cls._made(directory, Record(database_id, directory.boot, certain), write, "")
+            cls._create(directory, Record(database_id, directory.boot, certain), write, "")
         finally:
             directory.release()
 
@@ -117,7 +117,7 @@ class Generation:
             directory.release()
 
     @classmethod
-    def _made(
+    def _create(
         cls, directory: Directory, record: Record, write: Callable[[Path], None], doubt: str
     ) -> Generation:
         directory.forget()
@@ -162,7 +162,7 @@ class Generation:
         goal = self.record.goal
         if goal is not None and goal.sequence > certain.sequence:
             self._replace(msgspec.structs.replace(self.record, certain=certain))
-            self._lengthen()
+            self._extend_to_header_size()
         elif goal or certain != self.record.certain:
             self._replace(msgspec.structs.replace(self.record, certain=certain, goal=None))
 
@@ -177,16 +177,16 @@ class Generation:
         if self._forgotten:  # another thread called `invalidate` in the meantime
             self.directory.forget()
 
-    def _lengthen(self) -> None:
+    def _extend_to_header_size(self) -> None:
         """Extend the file to the size in its header, or SQLite would reject it. Replay fills in the missing pages."""
         with self.database.open("r+b") as file:
-            head = file.read(_COUNT_AT + 4)
-            size = int.from_bytes(head[_COUNT_AT:]) * PAGE_SIZE
+            head = file.read(_PAGE_COUNT_OFFSET + 4)
+            size = int.from_bytes(head[_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
             if os.fstat(file.fileno()).st_size < size:
                 file.truncate(size)
 
 
-def _examine(directory: Directory, database_id: str) -> tuple[Record | None, Path]:
+def _find_database_file(directory: Directory, database_id: str) -> tuple[Record | None, Path]:
     """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
     record = directory.read_record()
     if record is None:
@@ -236,7 +236,7 @@ class Replay:
         self._ends_early = bool(goal and goal.sequence > position.sequence and goal.epoch >= position.epoch)
         self._old_goal = None if self._ends_early else goal
         self._keys = generation.keys.copy()
-        self._whole = True
+        self._at_entry_end = True
         self._fd = -1
 
     def __enter__(self) -> Self:
@@ -269,7 +269,7 @@ class Replay:
         os.close(self._fd)
         if kind is not None:
             return
-        if self.reached.digest != self.position.digest or not self._whole or self._old_goal:
+        if self.reached.digest != self.position.digest or not self._at_entry_end or self._old_goal:
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"last entry {self.reached}",
@@ -278,6 +278,6 @@ class Replay:
         self._generation.set_certain(self.position, self._keys)
 
     def _advance(self, position: Bookmark, *, whole: bool) -> None:
-        self.reached, self._whole = position, whole
+        self.reached, self._at_entry_end = position, whole
         if whole and self._old_goal and self._old_goal.digest == position.digest:
             self._old_goal = None

@@ -28,7 +28,7 @@ _BTREE = struct.Struct(">BHHHB")
 _LEAF_TABLE: Final = 13
 
 
-def _empty() -> bytes:
+def _empty_database() -> bytes:
     header = _FIELDS.pack(
         b"SQLite format 3\0",
         PAGE_SIZE,
@@ -52,7 +52,7 @@ def _empty() -> bytes:
     return (header + schema).ljust(PAGE_SIZE, b"\0")
 
 
-EMPTY: Final[bytes] = _empty()
+EMPTY: Final[bytes] = _empty_database()
 """The empty database from which every log starts: page 1 in WAL mode, with the same bytes on every machine.
 
 It follows https://sqlite.org/fileformat2.html, sections 1.3 and 1.6: 4096-byte pages, UTF-8, and write and read version
@@ -61,7 +61,7 @@ offset 28. The SQLite version at offset 96 is a constant, not that of the build.
 """
 
 
-Order = Literal["little", "big"]
+ByteOrder = Literal["little", "big"]
 Checksum = tuple[int, int]
 Words = npt.NDArray[np.uint32]
 
@@ -90,7 +90,7 @@ class WalHeader(msgspec.Struct, frozen=True):
         salts: The two salts, 8 bytes in all.
     """
 
-    order: Order
+    order: ByteOrder
     checkpoint: int
     salts: bytes
 
@@ -115,7 +115,7 @@ class WalHeader(msgspec.Struct, frozen=True):
                 "header",
                 f"unexpected magic number ({magic:x}), version ({version}) or page size ({page_size})",
             )
-        order: Order = "big" if magic & 1 else "little"
+        order: ByteOrder = "big" if magic & 1 else "little"
         if checksum(encoded[:-8], (0, 0), order) != tuple(total):
             raise Corrupt("a SQLite WAL file", "header", "checksum mismatch")
         return cls(order, checkpoint, salts)
@@ -126,12 +126,12 @@ def frame_offset(frame: int) -> int:
     return HEADER_BYTES + (frame - 1) * FRAME_BYTES
 
 
-def native_order() -> Order:
+def native_order() -> ByteOrder:
     """Return the byte order that SQLite uses for WAL checksums on this machine."""
     return "little" if sys.byteorder == "little" else "big"
 
 
-def checksum(data: bytes | memoryview, start: Checksum, order: Order) -> Checksum:
+def checksum(data: bytes | memoryview, start: Checksum, order: ByteOrder) -> Checksum:
     """Continue the WAL checksum `start` over `data`, a multiple of 8 bytes. Use this only for short data."""
     s1, s2 = start
     words = struct.unpack(f"{'<' if order == 'little' else '>'}{len(data) // 4}I", data)
@@ -150,7 +150,7 @@ def start_frame(
     frames[offset + FRAME_HEADER_BYTES : offset + FRAME_BYTES] = content
 
 
-def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: Order) -> Checksum:
+def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: ByteOrder) -> Checksum:
     """Fill in the salts and checksums of a buffer of complete frames, and return the last frame's checksum."""
     words = np.frombuffer(frames, "<u4" if order == "little" else ">u4").reshape(-1, FRAME_BYTES // 4)
     first, second = words.dot(_WEIGHTS[0]).tolist(), words.dot(_WEIGHTS[1]).tolist()
@@ -163,7 +163,7 @@ def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: Order) 
     return s1, s2
 
 
-def _weigh(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
+def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
     """Return the weight of each word in s1 and in s2, grouped in `pairs` pairs, and the matrix of those pairs."""
     first: list[Checksum] = []
     second: list[Checksum] = []
@@ -177,7 +177,7 @@ def _weigh(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, 
 
 def _frame_weights() -> tuple[tuple[Words, Words], tuple[Checksum, Checksum]]:
     """Return the checksum weights and matrix of a frame. Its salts and its checksum field have weight zero."""
-    first, second, step = _weigh(1 + PAGE_SIZE // 8)
+    first, second, step = _checksum_weights(1 + PAGE_SIZE // 8)
     for weights in (first, second):
         weights[1:1] = [(0, 0), (0, 0)]
     return (np.array(first, np.uint32).ravel(), np.array(second, np.uint32).ravel()), step

@@ -20,8 +20,8 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import cut, decode, decode_contents
 from raylite.actors.cold.snapshot import read_chunk, write_snapshot
-from raylite.actors.core.chunk import Header, Kind, Pages, encode
-from raylite.actors.follower.ownership import Owner
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
+from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -40,7 +40,10 @@ _STORE = MemoryStore()
     _STORE, ImagePages(State(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
 ).chunks
 _CHUNKS = [
-    encode(Header(Kind.WRITE, last, 1, sequence, number, 5, 64, 2), Pages([2], [bytes([sequence]) * 64]))
+    encode(
+        ChunkHeader(Kind.WRITE, last, 1, sequence, number, 5, 64, 2),
+        ChunkPages([2], [bytes([sequence]) * 64]),
+    )
     for sequence, number, last in ((1, 0, True), (2, 0, False), (2, 1, True))
 ]
 _SEGMENT = cut(DATABASE, _START, _CHUNKS)
@@ -118,7 +121,7 @@ _FILES = {
     "system.json": msgspec.json.encode(_RECORD),
     "registry.json": msgspec.json.encode(MEMBERS),
     "followers.json": b'{"next":7}',
-    "followers/3/owner": msgspec.json.encode(Owner("follower:3", "system")),
+    "followers/3/owner": msgspec.json.encode(JournalOwner("follower:3", "system")),
 }
 (_PATH / "followers/3").mkdir(parents=True)
 

@@ -11,9 +11,9 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, opened
 
 from raylite.actors.core.chunk import (
-    Header,
+    ChunkHeader,
+    ChunkPages,
     Kind,
-    Pages,
     decode_members,
     decode_pages,
     encode,
@@ -26,22 +26,22 @@ from raylite.actors.core.log_effects import (
     StoreBootstrap,
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower import records
-from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, encoded
+from raylite.actors.follower.checkpoint import AwaitedRecord, Checkpoint, CheckpointEntry
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint
+from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER as OWNER_FILE
-from raylite.actors.follower.segment import BLOCK_BYTES, decode_header, encode_header
-from raylite.actors.follower.segment import Header as SegmentHeader
+from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
 from raylite.actors.replica.wal_index import IndexHeader
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Record as CopyRecord
-from raylite.actors.storage.directory import open_keys, seal_keys
+from raylite.actors.storage.directory import decode_keys_file, encode_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
@@ -55,18 +55,20 @@ SALT = b"saltsalt"
 MEMBERS = Members((Member("follower:0", "i0"), Member("follower:1", "i1")), (Member("follower:2", "i2"),))
 START = origin(DATABASE)
 WRITE = encode(
-    Header(Kind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_notes([b"k" * KEY_BYTES + b"note"])),
-    Pages([1, 3], [b"a" * 16, b"b" * 16]),
+    ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_notes([b"k" * KEY_BYTES + b"note"])),
+    ChunkPages([1, 3], [b"a" * 16, b"b" * 16]),
 )
-EMPTY = encode(Header(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), Pages((), ()))
-CHANGED = encode(Header(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 0, encode_members(MEMBERS)), Pages((), ()))
+EMPTY = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
+CHANGED = encode(
+    ChunkHeader(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 0, encode_members(MEMBERS)), ChunkPages((), ())
+)
 PLACE = described(START, WRITE).position
 LATER = Bookmark(2, 9, PLACE.history, PLACE.digest)
 ROWS = Rows(("a", "b"), [(1, "x"), (None, b"y")], StatementMeta(0.5, 1, 7, True, 8192, None, 2))
 CHANGES: tuple[records.Change, ...] = (
     StoreChunk(described(START, WRITE), WRITE), StoreCommitted(PLACE), StorePromise(7), StoreTruncate(START),
-    StoreBootstrap(MEMBERS), StoreBase(Base(PLACE, MEMBERS, ((1, 1),), 5)), records.StoreJoined("i0"), StoreGaveUp(),
-    StoreDropped(),
+    StoreBootstrap(MEMBERS), StoreBase(LogBase(PLACE, MEMBERS, ((1, 1),), 5)), records.StoreJoined("i0"),
+    StoreDiscarded(), StoreDropped(),
 )  # fmt: skip
 
 
@@ -77,43 +79,45 @@ def _chunk(data: bytes) -> bytes:
 
 
 def _record(change: records.Change) -> bytes:
-    encoder = records.Encoder(1, SALT, 0, 0, set())
-    encoder.add(records.take_apart(records.Record(DATABASE, change)))
+    encoder = records.RecordEncoder(1, SALT, 0, 0, set())
+    encoder.add(records.record_fields(records.JournalRecord(DATABASE, change)))
     return encoder.take()
 
 
 def _record_again(data: bytes) -> bytes | None:
     """One record as a scan of a segment reads it: its head, then its payload, then what that says."""
-    head = records.decode_head(memoryview(data), 0, 0, SALT)
+    head = records.decode_record_header(memoryview(data), 0, 0, SALT)
     if head is None or head.end != len(data):
         return None
     payload = memoryview(data)[head.payload : head.end]
     if zlib.crc32(payload) != head.checksum:
         return None
-    if head.kind == records.Kind.CHUNK:
+    if head.kind == records.RecordKind.CHUNK:
         position, chunk = (
             records.decode_position(payload[: records.POSITION_BYTES]),
             bytes(payload[records.POSITION_BYTES :]),
         )
-        parts = records.Parts(records.Kind.CHUNK, head.database.encode(), position.pack(), chunk)
+        parts = records.RecordFields(records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk)
     else:
-        parts = records.take_apart(records.Record(head.database, records.decode_change(head.kind, payload)))
+        parts = records.record_fields(
+            records.JournalRecord(head.database, records.decode_change(head.kind, payload))
+        )
     others = head.databases - bool(head.database)
     if not 0 <= others < 8:
         return None
-    encoder = records.Encoder(1, SALT, 0, head.synced, {b"\xff%d" % n for n in range(others)})
+    encoder = records.RecordEncoder(1, SALT, 0, head.synced, {b"\xff%d" % n for n in range(others)})
     encoder.add(parts)
     return encoder.take()
 
 
 def _forged_record(data: bytes) -> bytes:
     """Both checksums of a record made right."""
-    fixed = bytearray(data[: records.HEAD_BYTES].ljust(records.HEAD_BYTES, b"\0"))
-    start = records.HEAD_BYTES + fixed[14]
+    fixed = bytearray(data[: records.RECORD_HEADER_BYTES].ljust(records.RECORD_HEADER_BYTES, b"\0"))
+    start = records.RECORD_HEADER_BYTES + fixed[14]
     struct.pack_into(">II", fixed, 16, max(0, len(data) - start), zlib.crc32(data[start:]))
-    own = zlib.crc32(data[records.HEAD_BYTES : start], zlib.crc32(fixed[:-4], 0))
+    own = zlib.crc32(data[records.RECORD_HEADER_BYTES : start], zlib.crc32(fixed[:-4], 0))
     struct.pack_into(">I", fixed, len(fixed) - 4, own)
-    return bytes(fixed) + data[records.HEAD_BYTES :]
+    return bytes(fixed) + data[records.RECORD_HEADER_BYTES :]
 
 
 def _segment_header(data: bytes) -> bytes | None:
@@ -152,11 +156,11 @@ def _outcome(error: StatementError | None) -> bytes:
     return encode_outcome(Execution([] if error else [ROWS], True, error))
 
 
-def _kept(awaited: Awaited, members: Members | None) -> Kept:
-    return Kept(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
+def _kept(awaited: AwaitedRecord, members: Members | None) -> CheckpointEntry:
+    return CheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
 
 
-_KEPT = (_kept(Awaited.BASE, MEMBERS), _kept(Awaited.JOINED, None))
+_KEPT = (_kept(AwaitedRecord.BASE, MEMBERS), _kept(AwaitedRecord.JOINED, None))
 
 
 def _owner(data: bytes) -> bytes:
@@ -185,8 +189,8 @@ DECODERS = (
     ),
     Decoder(
         "a journal's checkpoint",
-        (encoded(Checkpoint(3, _KEPT)), encoded(Checkpoint(1, ()))),
-        lambda data: encoded(decode_checkpoint(data)),
+        (encode_checkpoint(Checkpoint(3, _KEPT)), encode_checkpoint(Checkpoint(1, ()))),
+        lambda data: encode_checkpoint(decode_checkpoint(data)),
         covered=True,
         forge=_forged_checkpoint,
     ),
@@ -212,8 +216,8 @@ DECODERS = (
     ),
     Decoder(
         "a copy's keys",
-        (seal_keys(LATER, _keys()), seal_keys(LATER, Keys(1))),
-        lambda data: seal_keys(LATER, open_keys(LATER, data)),
+        (encode_keys_file(LATER, _keys()), encode_keys_file(LATER, Keys(1))),
+        lambda data: encode_keys_file(LATER, decode_keys_file(LATER, data)),
         covered=True,
     ),
     Decoder("the keys of writes", (_keys().encode(),), lambda data: Keys.decode(data, 9).encode()),
@@ -230,10 +234,12 @@ DECODERS = (
     ),
     Decoder(
         "a base",
-        (msgspec.msgpack.encode(Base(PLACE, MEMBERS, ((1, 1),), 5)),),
+        (msgspec.msgpack.encode(LogBase(PLACE, MEMBERS, ((1, 1),), 5)),),
         lambda data: (
-            records.take_apart(
-                records.Record(DATABASE, records.decode_change(records.Kind.REBASED, memoryview(data)))
+            records.record_fields(
+                records.JournalRecord(
+                    DATABASE, records.decode_change(records.RecordKind.REBASED, memoryview(data))
+                )
             ).head
         ),
         (Corrupt,),

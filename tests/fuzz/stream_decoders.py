@@ -8,7 +8,7 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.core.messages import ReplicationMessage
 from raylite.actors.stream import trunk_codec
 from raylite.actors.stream.codec import (
@@ -29,10 +29,10 @@ from raylite.policies.quorum import Members
 
 FRAME_LIMIT = 4096
 KEY = bytes(32)
-_BASE = Base(PLACE, MEMBERS, ((1, 1),), 5)
+_BASE = LogBase(PLACE, MEMBERS, ((1, 1),), 5)
 _SAMPLES: dict[object, object] = {
-    str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, Base: _BASE,
-    Bookmark | None: PLACE, Base | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
+    str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, LogBase: _BASE,
+    Bookmark | None: PLACE, LogBase | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",), list[Rows]: [ROWS],
     tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
     tuple[Bookmark | None, ...]: (PLACE, None), Failure | None: Failure("CursorLost", ("shop", "text")),

@@ -14,8 +14,8 @@ from typing import cast
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, describe, encode, encode_members
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, Kind, describe, encode, encode_members
+from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
 
@@ -104,7 +104,7 @@ class Entries:
                 pairs = (one.split(":") for one in (text or "").split(","))
                 return tuple((int(epoch), int(first)) for epoch, first in pairs)
             case "base" | "start", _ if kind is not Bookmark:
-                return Base(self.positions[text], members_of("a,b,c")) if text else None
+                return LogBase(self.positions[text], members_of("a,b,c")) if text else None
             case _ if kind in (Bookmark, Bookmark | None):
                 return self.positions[text or "0/0"]
             case _ if kind is bool:
@@ -121,7 +121,7 @@ class Entries:
         match value:
             case Bookmark() | bytes():
                 return self.found(value)
-            case Base():
+            case LogBase():
                 return f"{self.found(value.position)}{self.show(value.members)}"
             case Chunk():
                 return self.found(value.position)
@@ -166,11 +166,11 @@ def _encoded(text: str) -> list[tuple[str, bytes]]:
     for number in range(count):
         chunk = name if number == count - 1 else f"{name}.{number}"
         content = chunk.encode().ljust(CHUNK_BYTES - _HEAD_BYTES)
-        header = Header(
+        header = ChunkHeader(
             Kind.MEMBERS if members else Kind.WRITE, chunk == name, int(found["epoch"]), int(found["sequence"]),
             number, int(found["sequence"]), len(content), 1, members,
         )  # fmt: skip
-        made.append((chunk, encode(header, Pages([1], [content]))))
+        made.append((chunk, encode(header, ChunkPages([1], [content]))))
     return made
 
 

@@ -11,7 +11,7 @@ from raylite.actors.core.gate import Queries, Waiting
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import Bounds
+from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import NotPrimary
@@ -46,7 +46,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case "replica":
             return replica.ReplicaLog(DATABASE, at, epoch)
         case _:
-            bounds = Bounds(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
+            bounds = FlowBounds(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
             jitter = float(given["jitter"])
             reign = primary.PrimaryCore(
                 DATABASE,
@@ -159,11 +159,11 @@ def state(core: Core, entries: Entries, now: float) -> str:
         case follower.FollowerLog():
             begins = f"{show(core.index.base)}.." if core.index.base.sequence else ""
             log = f"log {begins}{show(core.index.chunks) or ('' if begins else '0/0')} committed {show(core.committed)}"
-            lease = f"lease {core.lease_seconds(now):g}{', gave up' if core.gave_up else ''}"
+            lease = f"lease {core.lease_seconds(now):g}{', gave up' if core.discarded else ''}"
             return f"{log} promised {core.promised} {lease}"
         case replica.ReplicaLog():
             epochs = f"epoch {core.epoch} epochs {show(core.history.epochs) or 'unknown'}"
-            return f"published {show(core.published)} held {show(core.held) or 'nothing'} {epochs}"
+            return f"published {show(core.published)} held {show(core.unpublished) or 'nothing'} {epochs}"
         case primary.PrimaryCore(leader=None):
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
         case primary.PrimaryCore(leader=lead):

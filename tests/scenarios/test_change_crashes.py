@@ -21,7 +21,7 @@ from raylite.actors.core.leader import Committed
 from raylite.actors.core.log_effects import Store, StoreBootstrap
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.records import Record, StoreJoined
+from raylite.actors.follower.records import JournalRecord, StoreJoined
 from raylite.policies.bookmark import Bookmark
 
 OLD, NEW = "a,b,c", "b,c,d"
@@ -69,13 +69,13 @@ class Stored(World):
         """What a follower stores is synced before its answer leaves."""
         self.told += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
-            changes = [one for one in effects if not isinstance(one, follower.Reply | follower.Load)]
+            changes = [one for one in effects if not isinstance(one, follower.Reply | follower.ReadIndexed)]
             store(self.journals[name], changes)
         super()._carry_out(name, effects, asker)
 
 
 def store(journal: Journal, changes: Sequence[object]) -> None:
-    records = [Record(DATABASE, change) for change in changes if isinstance(change, Store)]
+    records = [JournalRecord(DATABASE, change) for change in changes if isinstance(change, Store)]
     assert len(records) == len(changes)
     if records:
         journal.write(records)
@@ -85,8 +85,10 @@ def store(journal: Journal, changes: Sequence[object]) -> None:
 def started(journal: Journal) -> follower.FollowerLog:
     """A follower's core as it starts with what its journal has."""
     found = journal.recovered[DATABASE]
-    assert not found.gave_up, "a power loss is no damage"
-    return follower.FollowerLog(DATABASE, found.incarnation, found.held, promised=found.promised, started=0.0)
+    assert not found.discarded, "a power loss is no damage"
+    return follower.FollowerLog(
+        DATABASE, found.incarnation, found.stored, promised=found.promised, started=0.0
+    )
 
 
 def founded() -> dict[str, Disk]:
@@ -94,8 +96,8 @@ def founded() -> dict[str, Disk]:
     disks = {name: Disk(seed) for seed, name in enumerate(EVERYONE)}
     for name, disk in disks.items():
         journal = opened(disk)
-        joined = Record(DATABASE, StoreJoined(member_of(name).incarnation))
-        base = [Record(DATABASE, StoreBootstrap(members_of(OLD)))] if name in OLD else []
+        joined = JournalRecord(DATABASE, StoreJoined(member_of(name).incarnation))
+        base = [JournalRecord(DATABASE, StoreBootstrap(members_of(OLD)))] if name in OLD else []
         journal.write([joined, *base])
         journal.sync()
         journal.close()

@@ -138,11 +138,11 @@ class World:
             match effect:
                 case follower.Reply(to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
-                case follower.Load(to=Sent() as to):
+                case follower.ReadIndexed(to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
                     answer = m.Chunks(DATABASE, effect.after, data, effect.tail, effect.committed)
                     self._send(name, to.sender, answer, to.about)
-                case replica.Answer():
+                case replica.ReplyToLeader():
                     self._send(name, asker, effect.message)
                 case Ask():
                     self._send(name, name_of(effect.member), effect.message)

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
@@ -129,7 +129,7 @@ class LocalSystem:
             self.start_follower(index)
         self.members = await self._found(self.database_id, lambda members: None)
 
-    async def _found(self, database_id: str, base: Callable[[Members], Base | None]) -> Members:
+    async def _found(self, database_id: str, base: Callable[[Members], LogBase | None]) -> Members:
         joined = [await self.ask(f"follower:{index}", m.Join(database_id)) for index in range(5)]
         named = enumerate(joined)
         members = Members(
@@ -140,7 +140,7 @@ class LocalSystem:
         return members
 
     async def start_another(
-        self, entry: DatabaseEntry, base: Callable[[DatabaseEntry, Members], Base | None]
+        self, entry: DatabaseEntry, base: Callable[[DatabaseEntry, Members], LogBase | None]
     ) -> Primary:
         """The primary of one more database, with a log of its own on the same followers."""
         members = await self._found(entry.database_id, partial(base, entry))

@@ -126,11 +126,11 @@ class LostRegion:
         newcomers = tuple(Member(one, "anew") for one in spare[: len(healed)])
         return msgspec.structs.replace(entry, members=Members((*current, *newcomers)))
 
-    async def ask(self, follower: str, _message: m.Check) -> object:
+    async def ask(self, follower: str, _message: m.CheckLogs) -> object:
         """What a follower holds: those that are left, everything."""
         if follower in self._lost:
             raise Unreachable(follower, "its region is gone")
-        return m.Lacking("", ())
+        return m.MissingLogs("", ())
 
     async def heal(self, entry: DatabaseEntry, gone: str) -> None:
         """Another follower has taken that one's place after a while."""

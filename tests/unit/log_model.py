@@ -9,26 +9,26 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.chunk import Header, Kind, Pages, describe, describe_all, encode
-from raylite.actors.core.log import Part
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe, describe_all, encode
+from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreBootstrap,
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.ownership import Owner
-from raylite.actors.follower.records import Change, Record, StoreJoined
+from raylite.actors.follower.ownership import JournalOwner
+from raylite.actors.follower.records import Change, JournalRecord, StoreJoined
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
 
-OWNER = Owner("follower:1", "system")
+OWNER = JournalOwner("follower:1", "system")
 DIRECTORY = Path("/journal")
 DATABASES = ("a", "b", "database-with-a-longer-id")
 
@@ -43,13 +43,13 @@ class Held:
     committed: Bookmark | None = None
     base: Bookmark | None = None
     chunks: list[tuple[Bookmark, bool, bytes]] = field(default_factory=list[tuple[Bookmark, bool, bytes]])
-    gave_up: bool = False
+    discarded: bool = False
     dropped: bool = False
 
     def end(self, database: str) -> Bookmark:
         return self.chunks[-1][0] if self.chunks else self.base or origin(database)
 
-    def begin_behind(self, base: Base) -> None:
+    def start_after(self, base: LogBase) -> None:
         """What follows the base stays, if it is there."""
         positions = [position for position, _, _ in self.chunks]
         self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
@@ -72,7 +72,7 @@ class Held:
 State = dict[str, Held]
 
 
-def apply(state: State, record: Record) -> None:
+def apply(state: State, record: JournalRecord) -> None:
     """The state after one more record."""
     held = state.setdefault(record.database, Held())
     match record.change:
@@ -91,9 +91,9 @@ def apply(state: State, record: Record) -> None:
         case StoreCommitted(committed):
             held.committed = committed
         case StoreBase(base):
-            held.begin_behind(base)
-        case StoreGaveUp():
-            held.gave_up, held.chunks, held.members = True, [], None
+            held.start_after(base)
+        case StoreDiscarded():
+            held.discarded, held.chunks, held.members = True, [], None
             held.committed = held.base = origin(record.database)
         case StoreDropped():
             start = origin(record.database)
@@ -114,8 +114,8 @@ def observe(journal: Journal) -> State:
     """What a journal says it recovered, with the bytes that it reads back."""
     found: State = {}
     for database, one in journal.recovered.items():
-        log = one.held
-        older = [data for part in log.older for data in _read(journal, database, part)]
+        log = one.stored
+        older = [data for part in log.unindexed for data in _read(journal, database, part)]
         contents = older + journal.read_many(log.index.locations)
         chunks = [
             (chunk.position, chunk.last, data)
@@ -132,17 +132,17 @@ def observe(journal: Journal) -> State:
             log.committed,
             log.base,
             chunks,
-            one.gave_up,
+            one.discarded,
             one.dropped,
         )
     return found
 
 
-def _read(journal: Journal, database: str, part: Part) -> list[bytes]:
+def _read(journal: Journal, database: str, part: UnindexedRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
     position, found = part.start.position, list[bytes]()
     while position != part.end:
-        more = journal.read_older(database, part, position, 3000)
+        more = journal.read_unindexed(database, part, position, 3000)
         assert more
         found += more
         position = describe_all(position, more)[-1].position
@@ -152,27 +152,31 @@ def _read(journal: Journal, database: str, part: Part) -> list[bytes]:
 def make_chunk(end: Bookmark, *, epoch: int, sequence: int, number: int, last: bool, size: int) -> StoreChunk:
     """A piece behind `end`; its one page has `size` bytes that depend on its place."""
     page = Random(f"{end}{epoch}{number}").randbytes(size)
-    header = Header(Kind.WRITE, last, epoch, sequence, number, 0, size, 1)
-    encoded = encode(header, Pages((1,), (page,)))
+    header = ChunkHeader(Kind.WRITE, last, epoch, sequence, number, 0, size, 1)
+    encoded = encode(header, ChunkPages((1,), (page,)))
     return StoreChunk(describe(end, encoded), encoded)
 
 
-def entry(database: str, end: Bookmark, *, epoch: int = 1, chunks: int = 1, size: int = 512) -> list[Record]:
+def entry(
+    database: str, end: Bookmark, *, epoch: int = 1, chunks: int = 1, size: int = 512
+) -> list[JournalRecord]:
     """A whole entry behind `end`."""
-    made: list[Record] = []
+    made: list[JournalRecord] = []
     sequence = end.sequence + 1
     for number in range(chunks):
         stored = make_chunk(
             end, epoch=epoch, sequence=sequence, number=number, last=number == chunks - 1, size=size
         )
-        made.append(Record(database, stored))
+        made.append(JournalRecord(database, stored))
         end = stored.chunk.position
     return made
 
 
-def entries(database: str, count: int, *, end: Bookmark | None = None, size: int = 512) -> list[Record]:
+def entries(
+    database: str, count: int, *, end: Bookmark | None = None, size: int = 512
+) -> list[JournalRecord]:
     """`count` entries of one piece each, behind `end` or as the first ones."""
-    made: list[Record] = []
+    made: list[JournalRecord] = []
     end = end or origin(database)
     for _ in range(count):
         made += entry(database, end, size=size)
@@ -180,24 +184,24 @@ def entries(database: str, count: int, *, end: Bookmark | None = None, size: int
     return made
 
 
-def chunk_of(record: Record) -> StoreChunk:
+def chunk_of(record: JournalRecord) -> StoreChunk:
     """The piece that this record stores."""
     assert isinstance(record.change, StoreChunk)
     return record.change
 
 
-def position_of(record: Record) -> Bookmark:
+def position_of(record: JournalRecord) -> Bookmark:
     """The place of the piece in this record."""
     return chunk_of(record).chunk.position
 
 
-def begin(database: str) -> list[Record]:
+def begin(database: str) -> list[JournalRecord]:
     """A database's first records."""
     members = Members((Member("follower:1", f"incarnation of {database}"),))
     return [
-        Record(database, StoreJoined(f"incarnation of {database}")),
-        Record(database, StoreBootstrap(members)),
-        Record(database, StorePromise(1)),
+        JournalRecord(database, StoreJoined(f"incarnation of {database}")),
+        JournalRecord(database, StoreBootstrap(members)),
+        JournalRecord(database, StorePromise(1)),
     ]
 
 
@@ -208,18 +212,18 @@ class Writer:
         self._random = random
         self.state = state
 
-    def batch(self) -> list[Record]:
+    def batch(self) -> list[JournalRecord]:
         """Some records, each valid after the ones before; `state` is the one after them."""
-        made: list[Record] = []
+        made: list[JournalRecord] = []
         for _ in range(self._random.randint(1, 4)):
             for record in self._next(self._random.choice(DATABASES)):
                 apply(self.state, record)
                 made.append(record)
         return made
 
-    def _next(self, database: str) -> Sequence[Record]:
+    def _next(self, database: str) -> Sequence[JournalRecord]:
         held = self.state.get(database)
-        if held is None or held.gave_up:
+        if held is None or held.discarded:
             joined, founded, promised = begin(database)
             return [joined, promised] if self._random.random() < 0.3 else [joined, founded, promised]
         if held.dropped:
@@ -228,16 +232,16 @@ class Writer:
             return begin(database)[1:2]
         choice = self._random.random()
         if choice < 0.6:
-            return [Record(database, self._chunk(database, held))]
+            return [JournalRecord(database, self._chunk(database, held))]
         if choice < 0.8:
-            return [Record(database, change) for change in self._confirm(database, held)]
+            return [JournalRecord(database, change) for change in self._confirm(database, held)]
         if choice < 0.87:
-            return [Record(database, change) for change in self._base(held)]
+            return [JournalRecord(database, change) for change in self._base(held)]
         if choice < 0.92:
-            return [Record(database, StorePromise(held.promised + self._random.randint(1, 3)))]
+            return [JournalRecord(database, StorePromise(held.promised + self._random.randint(1, 3)))]
         if choice < 0.98:
-            return [Record(database, change) for change in self._cut(database, held)]
-        return [Record(database, StoreGaveUp() if choice < 0.99 else StoreDropped())]
+            return [JournalRecord(database, change) for change in self._cut(database, held)]
+        return [JournalRecord(database, StoreDiscarded() if choice < 0.99 else StoreDropped())]
 
     def _chunk(self, database: str, held: Held) -> StoreChunk:
         end = held.end(database)
@@ -275,8 +279,8 @@ class Writer:
             sequence = held.committed.sequence + self._random.randint(1, 20)
             digest = self._random.randbytes(12)
             position = Bookmark(held.committed.epoch, sequence, held.committed.history, digest)
-            return [StoreBase(Base(position, held.members, ((1, 1),), 5))]
-        return [StoreBase(Base(self._random.choice(whole), held.members))] if whole else []
+            return [StoreBase(LogBase(position, held.members, ((1, 1),), 5))]
+        return [StoreBase(LogBase(self._random.choice(whole), held.members))] if whole else []
 
     def _cut(self, database: str, held: Held) -> list[Change]:
         assert held.committed is not None

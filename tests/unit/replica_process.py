@@ -21,7 +21,7 @@ from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
-from raylite.actors.storage.files import Direct
+from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import Mode, Query, Statement
@@ -141,7 +141,7 @@ class Counter:
             os.write(said, line.encode())
 
 
-class Numbered(Direct):
+class Numbered(RealWalMedium):
     def __init__(self, counter: Counter) -> None:
         self.counter = counter
 

@@ -14,12 +14,12 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, describe, encode
+from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, Kind, describe, encode
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory
-from raylite.actors.storage.files import Medium
+from raylite.actors.storage.files import WalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.actors.writer.wal_reader import Commit, WalReader
@@ -62,8 +62,8 @@ def cut_into_chunks(
     for number, part in enumerate(parts):
         size = PAGE_SIZE if part else 0
         last = number == len(parts) - 1
-        header = Header(kind, last, epoch, sequence, number, 0, size, database_pages)
-        encoded.append(encode(header, Pages([page for page, _ in part], [data for _, data in part])))
+        header = ChunkHeader(kind, last, epoch, sequence, number, 0, size, database_pages)
+        encoded.append(encode(header, ChunkPages([page for page, _ in part], [data for _, data in part])))
         chunks.append(describe(previous, encoded[-1]))
         previous = chunks[-1].position
     return Entry(chunks, encoded, state)
@@ -202,7 +202,9 @@ class Process:
 class Copy:
     """A replica of a primary, with readers in this process and another. All of it is closed in the right order."""
 
-    def __init__(self, path: Path, primary: Primary, process: Process, medium: Medium | None = None) -> None:
+    def __init__(
+        self, path: Path, primary: Primary, process: Process, medium: WalMedium | None = None
+    ) -> None:
         self.primary, self.process = primary, process
         self._path, self._medium = path, medium
         self._near: dict[str, Connection] = {}

@@ -20,7 +20,7 @@ PAGE_DATABASES: Final = 1000
 _STEPS_PER_INTERVAL: Final = 60
 """Steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
 
-Ask = Callable[[str, m.Check], Awaitable[object]]
+Ask = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
@@ -37,10 +37,10 @@ async def lacking(ask: Ask, entries: Sequence[DatabaseEntry]) -> Mapping[str, se
         found, left = set[str](), iter(holdings)
         while part := tuple(islice(left, limits.CHECKED_DATABASES)):
             try:
-                answer = await ask(follower, m.Check("", part))
+                answer = await ask(follower, m.CheckLogs("", part))
             except Error:
                 return None
-            if not isinstance(answer, m.Lacking):
+            if not isinstance(answer, m.MissingLogs):
                 return None
             found.update(answer.databases)
         return found
@@ -117,7 +117,7 @@ class FollowerAudit:
         """Check every database once, without pauses or repairs, and then set `is_complete`."""
         after, silent = "", set[str]()
 
-        async def ask(follower: str, message: m.Check) -> object:
+        async def ask(follower: str, message: m.CheckLogs) -> object:
             return None if follower in silent else await self._ask(follower, message)  # one timeout in all
 
         while not self.is_complete.is_set():

@@ -12,7 +12,7 @@ import msgspec
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.supervision.supervisor import PROBE_SECONDS
@@ -342,14 +342,14 @@ class Enlistment:
         return None
 
 
-def base_of(entry: DatabaseEntry, members: Members) -> Base | None:
+def base_of(entry: DatabaseEntry, members: Members) -> LogBase | None:
     """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
     if entry.rebuilt is not None:
         return rebuilt_base(entry.rebuilt, members)
     if entry.fork is None:
         return None
     position = fork_base(entry.database_id, Bookmark.parse(entry.fork.bookmark))
-    return Base(position, members, (), entry.fork.time_us)
+    return LogBase(position, members, (), entry.fork.time_us)
 
 
 AskOnce = Callable[[str, Payload], Awaitable[object]]
@@ -388,7 +388,7 @@ class FollowerCalls:
         for dial in self._dials.values():
             _close_dial(dial)
 
-    async def ask(self, follower: str, message: m.Inspect | m.Drop | m.Check | m.Read) -> object:
+    async def ask(self, follower: str, message: m.Inspect | m.Drop | m.CheckLogs | m.Read) -> object:
         """Send a request and return the response, or raise an `Error`."""
         return await self._ask(follower, message)
 

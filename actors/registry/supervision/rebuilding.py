@@ -29,7 +29,7 @@ from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
-Ask = Callable[[str, m.Inspect | m.Check | m.Read], Awaitable[object]]
+Ask = Callable[[str, m.Inspect | m.CheckLogs | m.Read], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 
 
@@ -147,10 +147,10 @@ class Rebuilding:
         noted = entry.members.everyone if entry.members else ()
         asked = [one for one in dict.fromkeys((*noted, *members.everyone)) if one.follower not in gone]
         requests = (
-            self._ask(one.follower, m.Check("", ((entry.database_id, one.incarnation),))) for one in asked
+            self._ask(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),))) for one in asked
         )
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
-        holding = [one for one in members.everyone if answers.get(one) == m.Lacking("", ())]
+        holding = [one for one in members.everyone if answers.get(one) == m.MissingLogs("", ())]
         silent = dict.fromkeys(one.follower for one in asked if isinstance(answers[one], BaseException))
         if is_quorum(members, holding):
             raise NotAllowed(

@@ -19,7 +19,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import snapshot_folder
 from raylite.actors.cold.rebuild import rebuilt_base
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
@@ -72,7 +72,7 @@ class WholeSystem(LocalSystem):
         self.members = await self._found(self.database_id, self._base)
         self.start_registry()
 
-    def _base(self, members: Members) -> Base | None:
+    def _base(self, members: Members) -> LogBase | None:
         return rebuilt_base(self.record.rebuilt, members) if self.record.rebuilt else None
 
     def start_registry(self) -> Registry:

@@ -12,7 +12,7 @@ from tests.services.primary.test_system import PRIMARY, run, until
 
 from raylite.actors.core import messages as m
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.ownership import OWNER, Owner
+from raylite.actors.follower.ownership import OWNER, JournalOwner
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -83,7 +83,7 @@ def test_a_follower_that_is_ended_while_it_starts_leaves_its_journal_to_the_next
             await follower.stop()
             place = tmp_path / "follower-0"
             journal = await asyncio.to_thread(
-                Journal.open, place, Owner(follower.name, "system"), lock_seconds=0
+                Journal.open, place, JournalOwner(follower.name, "system"), lock_seconds=0
             )
             journal.close()
 

@@ -13,7 +13,7 @@ from tests.services.primary.test_system import until
 from tests.services.registry.test_rejoining import numbers, write
 from tests.services.small_disk import SmallDisk
 
-from raylite.actors.core.leader import Membership
+from raylite.actors.core.leader import MembershipChange
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, Unreachable
@@ -255,9 +255,9 @@ def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
 ) -> None:
     """One is gone for good, the other has lost its disk: each began its change anew while the other's was under way."""
     changes = list[tuple[Member, ...]]()
-    change = Membership.change
+    change = MembershipChange.change
 
-    def noted(self: Membership, following: tuple[Member, ...], now: float) -> Sequence[object]:
+    def noted(self: MembershipChange, following: tuple[Member, ...], now: float) -> Sequence[object]:
         if following != self.target:
             changes.append(following)
         return change(self, following, now)
@@ -273,7 +273,7 @@ def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
         await replaced(primary, 4)
         assert len(names(primary)) == 5
 
-    monkeypatch.setattr(Membership, "change", noted)
+    monkeypatch.setattr(MembershipChange, "change", noted)
     run(tmp_path, case)
     assert len(changes) <= 4, "a newcomer for each, and for each that was not the first choice another"
 

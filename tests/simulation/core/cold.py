@@ -84,9 +84,9 @@ class Archiving:
             if leader.has_committed(chunk.position, agreed)
         ]
         self._cold.put(reply.after, committed)
-        primary.after(0.1 * self._cold.random.random(), partial(self._trim, self._cold.held))
+        primary.after(0.1 * self._cold.random.random(), partial(self._compact, self._cold.held))
 
-    def _trim(self, held: Bookmark) -> None:
+    def _compact(self, held: Bookmark) -> None:
         self._cold.trimmed = max(held, self._cold.trimmed, key=lambda position: position.sequence)
         for member in self._primary.core.contacts:
-            self._primary.outgoing.trim(member, held)
+            self._primary.outgoing.compact(member, held)

@@ -16,12 +16,12 @@ from raylite.actors.core.log_effects import (
     StoreBootstrap,
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.log_index import LogBase, LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Members
 
@@ -127,7 +127,7 @@ class Recovered:
         self.base_us = 0
         self.promised = 0
         self.chunks: list[Chunk] = []
-        self.gave_up = False
+        self.discarded = False
 
     def apply(self, change: Change) -> None:
         """One more record."""
@@ -137,23 +137,23 @@ class Recovered:
             case StorePromise(epoch):
                 self.promised = epoch
             case StoreTruncate(position):
-                self._cut(position)
+                self._truncate(position)
             case StoreCommitted(committed):
                 self.committed = committed
             case StoreBootstrap(members):
                 self.members = members
             case StoreBase(base):
-                self._begin_behind(base)
-            case StoreGaveUp():
-                self.gave_up = True
+                self._start_after(base)
+            case StoreDiscarded():
+                self.discarded = True
             case StoreJoined() | StoreDropped():
                 pass  # no database is deleted here
 
-    def _cut(self, position: Bookmark) -> None:
+    def _truncate(self, position: Bookmark) -> None:
         while self.chunks and self.chunks[-1].position != position:
             self.chunks.pop()
 
-    def _begin_behind(self, base: Base) -> None:
+    def _start_after(self, base: LogBase) -> None:
         positions = [chunk.position for chunk in self.chunks]
         self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
         self.base, self.members, self.epochs, self.base_us = (

@@ -9,7 +9,15 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import Chunk, Header, Kind, Pages, decode_pages, encode, encode_members
+from raylite.actors.core.chunk import (
+    Chunk,
+    ChunkHeader,
+    ChunkPages,
+    Kind,
+    decode_pages,
+    encode,
+    encode_members,
+)
 from raylite.actors.core.idempotency import encode_notes
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
@@ -78,11 +86,11 @@ class Writer:
         for number, part in enumerate(parts):
             last = number == len(parts) - 1
             size = PAGE_BYTES if part else 0
-            header = Header(
+            header = ChunkHeader(
                 kind, last, self.epoch, sequence, number, self._last_us, size, PAGES if part else 0,
                 extra if last else b"",
             )  # fmt: skip
-            data.append(encode(header, Pages(part, [content(write)] * len(part))))
+            data.append(encode(header, ChunkPages(part, [content(write)] * len(part))))
         chunks = self._describe(self.tail, data)
         self.tail = chunks[-1].position
         return [NewChunk(chunk, one) for chunk, one in zip(chunks, data, strict=True)]

@@ -14,7 +14,7 @@ from tests.simulation.core.world import Action, Process, World
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_effects import StoreBase, StoreCommitted, StoreGaveUp
+from raylite.actors.core.log_effects import StoreBase, StoreCommitted, StoreDiscarded
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -75,7 +75,7 @@ class FollowerProcess(Process):
                 found.incarnation,
                 HeldLog(found.index(), found.committed),
                 promised=found.promised,
-                gave_up=found.gave_up,
+                discarded=found.discarded,
                 recovered=True,
                 started=self.now(),
             )
@@ -112,7 +112,7 @@ class FollowerProcess(Process):
 
     def _handle(self, log: core.FollowerLog, message: m.ToFollower, answer: Answer) -> None:
         if self.disk.refuses(message, log.promised):
-            refusal = core.refusal_for_room(message)
+            refusal = core.disk_full_reply(message)
             if refusal is not None:
                 self._when_stored(partial(answer, refusal))
             return
@@ -133,7 +133,7 @@ class FollowerProcess(Process):
         assert self.log is not None, "a promise waits in a log"
         if self.disk.full is not Full.ALL:
             self.carry_out(self.log.tick(self.now()), 0)
-        if self.log.waits:  # for a lease, or for room on the disk
+        if self.log.has_deferred_promise:  # for a lease, or for room on the disk
             self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
         else:
             self._promises = 0
@@ -144,9 +144,9 @@ class FollowerProcess(Process):
             match effect:
                 case core.Reply(to, message):
                     self._when_stored(partial(cast(Answer, to), message))
-                case core.Search():
+                case core.ReadUnindexed():
                     raise AssertionError("nothing was forgotten")
-                case core.Load():
+                case core.ReadIndexed():
                     self._when_stored(partial(self._load, effect))
                 case _:
                     self.disk.write(effect, epoch)
@@ -159,10 +159,10 @@ class FollowerProcess(Process):
             checkers.marked(change.committed, self.name)
         elif isinstance(change, StoreBase):
             checkers.marked(change.base.position, self.name)
-        elif isinstance(change, StoreGaveUp):
+        elif isinstance(change, StoreDiscarded):
             checkers.violated(Checker.KEPT, f"{self.name} gave its log up")
 
-    def _load(self, effect: core.Load) -> None:
+    def _load(self, effect: core.ReadIndexed) -> None:
         assert callable(effect.to), "a reply's address is whom to call"
         data: list[bytes] = []
         for chunk in effect.chunks:
@@ -173,7 +173,7 @@ class FollowerProcess(Process):
 
     def holds(self, position: Bookmark) -> bool:
         """Whether the log reaches that place."""
-        return self.log is not None and not self.log.gave_up and self.log.index.find(position) is not None
+        return self.log is not None and not self.log.discarded and self.log.index.find(position) is not None
 
     # The disk
 

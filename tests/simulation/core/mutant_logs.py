@@ -13,7 +13,7 @@ from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
 from raylite.actors.core.chunk import Chunk, decode_header
 from raylite.actors.core.log_effects import Store, StoreBase
-from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.log_index import LogBase, LogIndex
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.quorum import Member, Members
 
@@ -28,13 +28,13 @@ def holding(kind: type[store.HeldLog]) -> type[follower.FollowerLog]:
     return Holding
 
 
-def promising(kind: type[follower.Allegiance]) -> type[follower.FollowerLog]:
+def promising(kind: type[follower.PromiseState]) -> type[follower.FollowerLog]:
     """A follower that promises and gives leases in this way."""
 
     class Promising(follower.FollowerLog):
         def __init__(self, *log: Any, started: float, **options: Any) -> None:
             super().__init__(*log, started=started, **options)
-            self.allegiance = kind(self.promised, started)
+            self.promise_state = kind(self.promised, started)
 
     return Promising
 
@@ -53,7 +53,7 @@ class AcknowledgesItsTail(follower.FollowerLog):
 
 
 class CutsWhatFollows(store.HeldLog):
-    def _kept(self, start: int, chunks: Sequence[Chunk]) -> int:
+    def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         return start
 
 
@@ -68,15 +68,15 @@ class MarksUpToItsTail(store.HeldLog):
 
 
 class DropsWhatFollowsABase(store.HeldLog):
-    def rebase(self, base: Base) -> list[Store]:
-        self.index, self.committed = LogIndex.behind(base), base.position
+    def rebase(self, base: LogBase) -> list[Store]:
+        self.index, self.committed = LogIndex.starting_after(base), base.position
         return [StoreBase(base)]
 
 
 class TrimsAllItHolds(store.HeldLog):
-    def trim(self, held: Bookmark) -> list[Store]:
+    def compact(self, held: Bookmark) -> list[Store]:
         self.committed = self.index.tail
-        return super().trim(self.committed)
+        return super().compact(self.committed)
 
 
 class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
@@ -85,16 +85,16 @@ class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
 
 
 class PromisesNothingByAppend(follower.FollowerLog):
-    def _follow(self, epoch: int) -> list[Store]:
+    def _promise_if_higher(self, epoch: int) -> list[Store]:
         return []
 
 
-class ForgetsItsLease(follower.Allegiance):
+class ForgetsItsLease(follower.PromiseState):
     def _lease_at_start(self, started: float) -> follower.Lease:
         return follower.Lease(self.promised, "", started)
 
 
-class ClaimsToRenew(follower.Allegiance):
+class ClaimsToRenew(follower.PromiseState):
     def renew(self, epoch: int, directory: str, now: float) -> bool:
         super().renew(epoch, directory, now)
         return True
@@ -144,15 +144,15 @@ class PublishesByNumber(replica.ReplicaLog):
     def _committed_count(self, committed: Bookmark) -> int:
         held = [
             count
-            for count, chunk in enumerate(self.held, 1)
+            for count, chunk in enumerate(self.unpublished, 1)
             if chunk.last and chunk.position.sequence <= committed.sequence
         ]
         return held[-1] if held else 0
 
 
 class KeepsOldFrames(replica.ReplicaLog):
-    def _cut(self, count: int) -> list[replica.Effect]:
-        super()._cut(count)
+    def _truncate(self, count: int) -> list[replica.Effect]:
+        super()._truncate(count)
         return []
 
 

@@ -9,13 +9,13 @@ from tests.simulation.core import primaries, sessions
 from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
-from raylite.actors.core.catch_up import CatchingUp
+from raylite.actors.core.catch_up import CatchUp
 from raylite.actors.core.gate import Queries, Respond, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.progress import Peer
 from raylite.actors.core.quorum import Voters
-from raylite.actors.core.sending import Ship, Shipping
+from raylite.actors.core.sending import AppendSender, Ship
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, agreed
 
@@ -48,8 +48,8 @@ class CountsSequences(leader.Leader):
 class CountsOldEntries(leader.Leader):
     """Takes what it adopted for confirmed as soon as a quorum holds it; sends that by itself to whoever misses it."""
 
-    def _make_catching_up(self) -> CatchingUp:
-        return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._shipping)
+    def _make_catch_up(self) -> CatchUp:
+        return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._sender)
 
     def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         effects = super()._appended(peer, reply, now)
@@ -61,8 +61,8 @@ class CountsOldEntries(leader.Leader):
         return [leader.Committed(adopted), *effects]
 
 
-class SendsWhatWasAdopted(CatchingUp):
-    def is_own(self, position: Bookmark, agreed: Bookmark) -> bool:
+class SendsWhatWasAdopted(CatchUp):
+    def is_in_own_log(self, position: Bookmark, agreed: Bookmark) -> bool:
         return position.sequence <= self._window.start.sequence
 
 
@@ -81,7 +81,7 @@ class PeerLeasedFromTheAnswer(Peer):
         self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
     ) -> None:
         super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
-        self.acknowledged_send = now
+        self.lease_start = now
 
 
 class AsksOneSetOnly(leader.Leader):
@@ -92,18 +92,18 @@ class AsksOneSetOnly(leader.Leader):
 
 
 class VotersOfOneSet(Voters):
-    def _deciding(self) -> Members:
+    def _quorum_sets(self) -> Members:
         return Members(self.members.following or self.members.current)
 
 
 class EndsChangesEarly(leader.Leader):
     """Lets the new members alone count before the entry that names both sets is confirmed."""
 
-    def _make_membership(self) -> leader.Membership:
+    def _make_membership(self) -> leader.MembershipChange:
         return HastyMembership(self.voters, self.commit_index)
 
 
-class HastyMembership(leader.Membership):
+class HastyMembership(leader.MembershipChange):
     def committed(self) -> list[leader.Propose]:
         self._written = 0 if self._voters.members.following else self._written
         return super().committed()
@@ -112,17 +112,17 @@ class HastyMembership(leader.Membership):
 class TalksMuch(leader.Leader):
     """No misreading: before pieces it sends a heartbeat, and to everyone its newest mark, held there or not."""
 
-    def _make_shipping(self) -> Shipping:
+    def _make_sender(self) -> AppendSender:
         return TalkativeShipping(self.window, self.commit_index, self._bounds)
 
 
-class TalkativeShipping(Shipping):
-    def _mark(self, peer: Peer, end: int) -> Bookmark:
+class TalkativeShipping(AppendSender):
+    def _commit_position_for(self, peer: Peer, end: int) -> Bookmark:
         return self._commit_index.position
 
-    def pump(self, peer: Peer, now: float) -> list[Ship]:
-        behind = peer.has_room(self._bounds.inflight_bytes) and peer.next < self._window.end
-        return [*([self.heartbeat(peer, now)] if behind else []), *super().pump(peer, now)]
+    def send_pending(self, peer: Peer, now: float) -> list[Ship]:
+        behind = peer.can_send(self._bounds.inflight_bytes) and peer.next < self._window.end
+        return [*([self.heartbeat(peer, now)] if behind else []), *super().send_pending(peer, now)]
 
 
 # Primaries
@@ -142,13 +142,13 @@ class QueriesWithoutGateForReads(Queries):
     def finished(self, waiting: Waiting, now: float) -> list[Respond]:
         if waiting.wrote:
             return super().finished(waiting, now)
-        return [Respond(waiting.token, waiting.mark, None)]
+        return [Respond(waiting.token, waiting.position, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
     def finish(self, waiting: Waiting, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
-            self.carry_out([Respond(waiting.token, waiting.mark, None)])
+            self.carry_out([Respond(waiting.token, waiting.position, None)])
         else:
             super().finish(waiting, operation)
 
@@ -160,7 +160,7 @@ class ChecksNoLease(primary.PrimaryCore):
 
 class QueriesWithoutLease(Queries):
     def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
-        return [Respond(one.token, one.mark, None) for one in waiting]
+        return [Respond(one.token, one.position, None) for one in waiting]
 
 
 class KeepsToTheMembersItWasTold(primary.PrimaryCore):

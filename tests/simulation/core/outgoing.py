@@ -104,7 +104,7 @@ class Outgoing:
         core = self._primary.core
         self._post(member, m.Release(core.database, member.incarnation, core.epoch), _ignore)
 
-    def trim(self, member: Member, held: Bookmark) -> None:
+    def compact(self, member: Member, held: Bookmark) -> None:
         """Tells a follower what cold storage holds."""
         self._post(member, m.Compact(self._primary.core.database, member.incarnation, held), _ignore)
 
@@ -130,7 +130,7 @@ class Outgoing:
     def _received(self, peer: str, reply: m.FromFollower) -> None:
         self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
         leader = self._primary.core.leader
-        if isinstance(reply, m.Mismatch | m.Refused) and leader is not None and leader.conflicts:
+        if isinstance(reply, m.Mismatch | m.StaleEpoch) and leader is not None and leader.conflicts:
             self._primary.around.checkers.violated(
                 Checker.KEPT, f"the leader reports data loss: {leader.conflicts}"
             )

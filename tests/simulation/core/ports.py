@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from raylite.actors.core.sending import Bounds
+from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
 
@@ -26,7 +26,7 @@ class Surroundings(Protocol):
     checkers: Checkers
     cores: Cores
     cold: Cold
-    bounds: Bounds
+    bounds: FlowBounds
     database: str
     wall_clocks: bool
     on_demand: bool

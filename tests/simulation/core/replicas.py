@@ -134,7 +134,7 @@ class Replica(Process):
                 case core.Rebuild():
                     self._rebuild()
                     return
-                case core.Answer():
+                case core.ReplyToLeader():
                     self._do(partial(answer, effect.message))
                 case _:
                     self._do(partial(self._apply, effect))
@@ -158,12 +158,12 @@ class Replica(Process):
             self._jobs.popleft()()
         self._busy = self._held_up
 
-    def _apply(self, effect: core.Write | core.Truncate | core.Publish) -> None:
+    def _apply(self, effect: core.WriteChunks | core.TruncateChunks | core.Publish) -> None:
         match effect:
-            case core.Write():
+            case core.WriteChunks():
                 for chunk, encoded in zip(effect.chunks, effect.encoded, strict=True):
                     self.file.append(chunk, encoded)
-            case core.Truncate():
+            case core.TruncateChunks():
                 self.file.cut(effect.position)
             case core.Publish():
                 self._publish(effect.position)

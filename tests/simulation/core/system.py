@@ -17,7 +17,7 @@ from tests.simulation.core.sessions import Session
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.sending import Bounds
+from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -46,7 +46,9 @@ class System:
         self.cold = Cold(origin(DATABASE), seed)
         random = self.world.random
         self.network = Network(self.world)
-        self.bounds = random.choice((Bounds(), Bounds(4000, 1000, 2000, 0), Bounds(12_000, 3000, 3000, 2)))
+        self.bounds = random.choice(
+            (FlowBounds(), FlowBounds(4000, 1000, 2000, 0), FlowBounds(12_000, 3000, 3000, 2))
+        )
         self.on_demand = seed % 5 == 4 and cores == Cores()  # mutants replace the ordinary leader
         self.wall_clocks = self.world.chance(0.9)
         self.lost_disks = self.takeovers = self.rebuilds = 0

@@ -28,7 +28,7 @@ from tests.unit.actors.writer import test_file as primary_file
 from tests.unit.actors.writer.test_file import Copy
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.leader import Membership
+from raylite.actors.core.leader import MembershipChange
 from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import StoreBootstrap
 from raylite.actors.core.log_index import LogIndex
@@ -88,7 +88,7 @@ def _founded_anew(patch: Patch) -> None:
         return adopt(self, now)
 
     patch.setattr(HeldLog, "found", found)
-    patch.setattr(Membership, "name_again", _nothing)
+    patch.setattr(MembershipChange, "propose_current_members", _nothing)
     patch.setattr(Takeover, "_adopt", adopted)
 
 

@@ -22,7 +22,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.core.primary import Phase
 from raylite.actors.follower.follower import Follower
-from raylite.actors.follower.log_store import StoredLogs
+from raylite.actors.follower.log_store import LogStore
 from raylite.actors.platform import machine
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
@@ -183,8 +183,8 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         await system.actors[away].up.wait()
         await until(lambda: system.actors[away].service._logs)
         journal = system.actors[away].service._logs.journal
-        assert journal.oldest < journal.newest
-        await until(lambda: journal.oldest == journal.newest)
+        assert journal.oldest_segment < journal.newest_segment
+        await until(lambda: journal.oldest_segment == journal.newest_segment)
         assert "deleted" in meanwhile or await rows(database) == [1]
 
     used(use, rest_seconds=3.0 if "asleep" in meanwhile else 0.0)
@@ -210,7 +210,7 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
     async def scenario(system: System) -> None:
         driver = system.driver("client", "enam")
 
-        def logs(follower: str) -> StoredLogs:
+        def logs(follower: str) -> LogStore:
             service = system.actors[follower].service
             assert isinstance(service, Follower)
             assert service._logs  # pyright: ignore[reportPrivateUsage]

@@ -14,7 +14,7 @@ from tests.simulation.system.system import Around, System
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
-from raylite.actors.follower.log_store import StoredLogs
+from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
 from raylite.actors.primary import primary as primary_module
@@ -37,7 +37,7 @@ class World:
     def __init__(self, system: System) -> None:
         self.system, self.around = system, system.driver("tester", "enam").around
         self.configs: dict[str, PrimaryConfig] = {}
-        self.seen: list[tuple[StoredLogs, Any]] = []
+        self.seen: list[tuple[LogStore, Any]] = []
         self.reported: list[str] = []
         self._versions = count(1)
         for name in (HOST, OTHER):
@@ -46,9 +46,9 @@ class World:
                 lambda node, around, name=name: Host(name, "enam", system.settings_on(node), around, 1 << 20),
                 system.nodes["node-5"],
             )
-        receive = StoredLogs.receive
+        receive = LogStore.receive
 
-        def record(logs: StoredLogs, payload: Any) -> Any:
+        def record(logs: LogStore, payload: Any) -> Any:
             if payload.database in {one.database_id for one in self.configs.values()}:
                 self.seen.append((logs, payload))
             return receive(logs, payload)
@@ -57,7 +57,7 @@ class World:
             self.reported += database_ids
             return []
 
-        StoredLogs.receive, Around.report_silent = record, report_silent  # each scenario has its own process
+        LogStore.receive, Around.report_silent = record, report_silent  # each scenario has its own process
 
     async def create(self, name: str) -> None:
         database_id, members = f"{len(self.configs) + 1:032x}", []
@@ -332,16 +332,16 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 
     async def use(world: World) -> None:
         await world.rest(3.0)
-        receive, loop, primary = StoredLogs.receive, world.system.loop, world.primary("shop")
+        receive, loop, primary = LogStore.receive, world.system.loop, world.primary("shop")
         deaf = [world.system.actors[follower_name(one)].service._logs for one in range(losing)]
         before, lost_until = primary.position, loop.time() + 0.2
 
-        def lose(logs: StoredLogs, payload: Any) -> Any:
+        def lose(logs: LogStore, payload: Any) -> Any:
             if payload.database == primary.config.database_id and logs in deaf and loop.time() < lost_until:
                 raise Unreachable("the follower", "the message is lost")
             return receive(logs, payload)
 
-        StoredLogs.receive = lose
+        LogStore.receive = lose
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest(3.0)
         assert primary.position != before

@@ -424,11 +424,11 @@ def test_followers_trim_the_log_of_an_evicted_database():
         entry = await ask(driver, "lookup", "a")
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
         logs = [system.service(one.follower)._logs._logs[entry.database_id] for one in entry.members.current]
-        assert all(log.held.oldest is not None for log in logs)
+        assert all(log.stored.oldest_segment is not None for log in logs)
         hibernation.excess_guests = lambda guests, capacity: 1
         await until(lambda: not guests(system))
         await asyncio.sleep(1)
-        assert all(log.held.oldest is None for log in logs)
+        assert all(log.stored.oldest_segment is None for log in logs)
 
     used(use, config=SHARED)
 

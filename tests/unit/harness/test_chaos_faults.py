@@ -88,7 +88,7 @@ def test_a_failed_sync_costs_what_it_covered_and_nothing_before(tmp_path: Path) 
     rules.write(tmp_path, [])
     again = journal_on(tmp_path, world)
     held = again.recovered["a"]
-    assert not held.gave_up
+    assert not held.discarded
     assert held.end.sequence >= 2
     again.close()
 
@@ -124,7 +124,7 @@ def test_a_torn_write_ends_the_process_and_what_was_synced_is_there(tmp_path: Pa
     journal.close()
     again = journal_on(tmp_path, world)
     assert again.recovered["a"].end.sequence >= 2
-    assert not again.recovered["a"].gave_up
+    assert not again.recovered["a"].discarded
     again.close()
 
 
@@ -144,8 +144,8 @@ def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_co
         assert damage.flip_journal(tmp_path / "1", random.Random(seed))
         again = journal_on(tmp_path, world)
         held = again.recovered["a"]
-        lost += held.gave_up
-        assert held.gave_up or held.end.sequence == 4
+        lost += held.discarded
+        assert held.discarded or held.end.sequence == 4
         again.close()
     assert lost
 

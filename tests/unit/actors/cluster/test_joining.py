@@ -16,7 +16,7 @@ import raylite
 from raylite.actors.cluster import nodes, system
 from raylite.actors.cluster.system import ClusterFile, is_listening
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, Unreachable
@@ -76,7 +76,9 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     """Whichever of the two restarted a follower first had its journal from then on."""
     monkeypatch.setattr(limits, "DIRECTORY_LOCK_SECONDS", 0.1)
     directory = DataDirectory(tmp_path)
-    journal = Journal.open(tmp_path / "followers" / "0", Owner("follower:0", directory.record().system_id))
+    journal = Journal.open(
+        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.record().system_id)
+    )
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
     journal.close()

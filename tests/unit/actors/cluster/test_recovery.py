@@ -14,7 +14,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
-from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
@@ -51,7 +51,7 @@ def old_directory(path: Path) -> DataDirectory:
     for number in (1, 4):
         folder = path / "followers" / str(number)
         folder.mkdir(parents=True)
-        (folder / "owner").write_bytes(msgspec.json.encode(Owner(f"follower:{number}", OLD.system_id)))
+        (folder / "owner").write_bytes(msgspec.json.encode(JournalOwner(f"follower:{number}", OLD.system_id)))
         (folder / "journal").write_text("what was acknowledged")
     (path / "databases" / "db").mkdir(parents=True)
     return made

@@ -17,7 +17,7 @@ from raylite.actors.cold.manifest import MAGIC, ChunkRef, Manifest, State, Tail,
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import Contents, cut, decode_contents
-from raylite.actors.core.chunk import Header, Kind, Pages, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
@@ -36,7 +36,7 @@ FORKED = Manifest(
     (Tail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
     "a bookmark",
 )  # fmt: skip
-CHUNK = encode(Header(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), Pages((), ()))
+CHUNK = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
 
 leaves = st.one_of(
     st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(), st.text(max_size=20),
@@ -112,7 +112,9 @@ def test_a_forged_manifest_is_damage_or_one_that_can_be(data: st.DataObject) -> 
 
 @given(st.data())
 def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.DataObject) -> None:
-    real = cut(DATABASE, START, [CHUNK, encode(Header(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), Pages((), ()))])
+    real = cut(
+        DATABASE, START, [CHUNK, encode(ChunkHeader(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), ChunkPages((), ()))]
+    )
     try:
         found, _ = decode_contents(forged(real.contents, SEGMENT_MAGIC, data), "here")
     except Corrupt:

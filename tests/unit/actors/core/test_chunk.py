@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import (
-    Header,
+    ChunkHeader,
+    ChunkPages,
     Kind,
-    Pages,
     decode_header,
     decode_members,
     decode_pages,
@@ -18,7 +18,7 @@ from raylite.actors.core.chunk import (
     describe_all,
     encode,
     encode_members,
-    runs,
+    page_runs,
 )
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import Corrupt
@@ -31,11 +31,11 @@ MEMBERS = Members((Member("follower:0", "a1"), Member("follower:1", "b1")), (Mem
 
 
 @st.composite
-def chunks(draw: st.DrawFn) -> tuple[Header, Pages]:
+def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, ChunkPages]:
     """Any header, with pages of its page size."""
     size = draw(st.sampled_from([0, 1, 8]))
     contents = draw(st.lists(st.binary(min_size=size, max_size=size), max_size=2))
-    header = Header(
+    header = ChunkHeader(
         draw(st.sampled_from(Kind)), draw(st.booleans()), draw(U32), draw(U64), draw(U32), draw(U64), size,
         draw(U32), draw(st.binary(max_size=8)),
     )  # fmt: skip
@@ -43,15 +43,17 @@ def chunks(draw: st.DrawFn) -> tuple[Header, Pages]:
     chosen = st.lists(
         st.integers(1, max(1, most)), min_size=len(contents), max_size=len(contents), unique=True
     )
-    return msgspec.structs.replace(header, database_pages=most), Pages(sorted(draw(chosen)), contents)
+    return msgspec.structs.replace(header, database_pages=most), ChunkPages(sorted(draw(chosen)), contents)
 
 
 def small(epoch: int = 1, sequence: int = 1, content: bytes = b"0123456789abcdef") -> bytes:
-    return encode(Header(Kind.WRITE, True, epoch, sequence, 0, 5, len(content), 1), Pages([1], [content]))
+    return encode(
+        ChunkHeader(Kind.WRITE, True, epoch, sequence, 0, 5, len(content), 1), ChunkPages([1], [content])
+    )
 
 
 @given(chunks())
-def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[Header, Pages]) -> None:
+def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[ChunkHeader, ChunkPages]) -> None:
     header, pages = chunk
     encoded = encode(header, pages)
     decoded, found = decode_pages(encoded)
@@ -62,7 +64,9 @@ def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[Header, Pages]) -> 
 
 
 @given(chunks(), st.binary(min_size=1, max_size=8))
-def test_a_chunk_that_is_cut_short_or_continued_is_refused(chunk: tuple[Header, Pages], more: bytes) -> None:
+def test_a_chunk_that_is_cut_short_or_continued_is_refused(
+    chunk: tuple[ChunkHeader, ChunkPages], more: bytes
+) -> None:
     encoded = encode(*chunk)
     for size in range(len(encoded)):
         with pytest.raises(Corrupt):
@@ -96,7 +100,7 @@ def test_any_bytes_are_refused_or_are_a_chunk_that_encodes_to_them(data: bytes) 
 @given(st.lists(st.integers(1, 12), unique=True).map(sorted))
 def test_runs_are_the_longest_stretches_of_pages_that_follow_each_other(numbers: list[int]) -> None:
     contents = [bytes([number] * 2) for number in numbers]
-    found = list(runs(Pages(numbers, contents)))
+    found = list(page_runs(ChunkPages(numbers, contents)))
     assert b"".join(one for _, one in found) == b"".join(contents)
     written = [first + index for first, one in found for index in range(len(one) // 2)]
     assert written == numbers
@@ -106,7 +110,7 @@ def test_runs_are_the_longest_stretches_of_pages_that_follow_each_other(numbers:
 
 @given(chunks(), st.data())
 def test_a_chunk_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
-    chunk: tuple[Header, Pages], data: st.DataObject
+    chunk: tuple[ChunkHeader, ChunkPages], data: st.DataObject
 ) -> None:
     changed = bytearray(encode(*chunk))
     changed[data.draw(st.integers(0, len(changed) - 1))] = data.draw(st.integers(0, 255))
@@ -120,9 +124,9 @@ def test_a_chunk_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
 @pytest.mark.parametrize("numbers", [(0,), (4,), (2, 1), (2, 2), (0, 1)])
 def test_pages_that_no_database_of_that_size_has_are_refused(numbers: tuple[int, ...]) -> None:
     """Whoever writes them to a file would write before its beginning, or make it larger than it says."""
-    header = Header(Kind.WRITE, True, 1, 1, 0, 5, 4, 3)
+    header = ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 4, 3)
     with pytest.raises(Corrupt, match="out of order"):
-        decode_pages(encode(header, Pages(numbers, [b"page"] * len(numbers))))
+        decode_pages(encode(header, ChunkPages(numbers, [b"page"] * len(numbers))))
 
 
 def test_pages_are_views_of_the_encoded_bytes() -> None:
@@ -155,8 +159,8 @@ def test_what_goes_on_with_an_entry_or_begins_the_next_may_follow(epoch: int, se
 
 
 def test_an_entry_of_members_tells_them() -> None:
-    header = Header(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
-    chunk = describe(START, encode(header, Pages([], [])))
+    header = ChunkHeader(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
+    chunk = describe(START, encode(header, ChunkPages([], [])))
     assert chunk.members == MEMBERS
     assert describe(START, small()).members is None
 

@@ -13,11 +13,11 @@ from raylite.actors.core.log import HeldLog
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitted,
-    StoreGaveUp,
+    StoreDiscarded,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base, LogIndex
+from raylite.actors.core.log_index import LogBase, LogIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
 
@@ -35,7 +35,7 @@ class Disk:
         self.start = start
         self.chunks: list[Chunk] = []
         self.promised, self.committed = 0, start
-        self.gave_up = False
+        self.discarded = False
 
     def write(self, effect: core.Effect) -> None:
         match effect:
@@ -52,8 +52,8 @@ class Disk:
                 assert effect.committed.sequence > self.committed.sequence
                 assert effect.committed in [chunk.position for chunk in self.chunks if chunk.last]
                 self.committed = effect.committed
-            case StoreGaveUp():
-                self.gave_up = True
+            case StoreDiscarded():
+                self.discarded = True
             case _:
                 raise AssertionError(f"not expected: {effect}")
 
@@ -137,21 +137,21 @@ def check_reply(disk: Disk, reply: m.FromFollower) -> None:
             assert disk.promised == reply.epoch
             assert reply.tail == ends[-1]
             assert reply.committed == disk.committed
-        case m.Refused():
+        case m.StaleEpoch():
             assert disk.promised == reply.epoch
         case m.Mismatch():
             assert disk.promised == reply.epoch
             assert reply.tail in positions
         case m.Unknown():
-            assert disk.gave_up
+            assert disk.discarded
         case _:
             raise AssertionError(f"not expected: {reply}")
 
 
 def check_state(log: core.FollowerLog, disk: Disk) -> None:
     """A follower that starts from the disk is the same."""
-    assert log.gave_up == disk.gave_up
-    if log.gave_up:
+    assert log.discarded == disk.discarded
+    if log.discarded:
         return
     again = LogIndex(disk.start, MEMBERS, disk.chunks)
     assert log.index.chunks == again.chunks
@@ -184,18 +184,18 @@ def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_count
     asked: list[m.ToFollower] = [
         m.Append(DATABASE, "a.1", 7, 3, "", START, [], START, START),
         m.Promise(DATABASE, "a.1", 7, 3, ""),
-        m.Rebase(DATABASE, "a.1", 7, 3, Base(START, MEMBERS)),
+        m.Rebase(DATABASE, "a.1", 7, 3, LogBase(START, MEMBERS)),
     ]
-    assert [core.refusal_for_room(one) for one in asked] == [m.DiskFull(DATABASE, 7, 3)] * 3
-    assert core.refusal_for_room(m.Join(DATABASE)) is None
+    assert [core.disk_full_reply(one) for one in asked] == [m.DiskFull(DATABASE, 7, 3)] * 3
+    assert core.disk_full_reply(m.Join(DATABASE)) is None
 
 
 def test_a_leader_is_missed_when_the_lease_that_it_was_given_is_over_and_was_not_released() -> None:
     log = core.FollowerLog(DATABASE, "a.1", HeldLog(LogIndex(START, MEMBERS)), promised=1, started=0.0)
-    assert log.missed_seconds(100.0) == 0.0
+    assert log.lease_overdue_seconds(100.0) == 0.0
     beat = m.Append(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
     log.receive(beat, None, 10.0)
-    assert log.missed_seconds(11.0) == 0.0
-    assert log.missed_seconds(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
+    assert log.lease_overdue_seconds(11.0) == 0.0
+    assert log.lease_overdue_seconds(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
     log.receive(m.Release(DATABASE, "a.1", 1), None, 15.0)
-    assert log.missed_seconds(100.0) == 0.0
+    assert log.lease_overdue_seconds(100.0) == 0.0

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.gate import Gate
+from raylite.actors.core.gate import CommitQueue
 from raylite.policies.errors import NotPrimary, Overloaded
 
 _OVER = NotPrimary("shop", 3)
 
 
-def _gate(*sequences: int, bound: int = 100) -> Gate[str]:
-    gate = Gate[str](bound)
+def _gate(*sequences: int, bound: int = 100) -> CommitQueue[str]:
+    gate = CommitQueue[str](bound)
     for number, sequence in enumerate(sequences):
         assert not gate.wait(sequence, f"{sequence}.{number}")
     return gate
@@ -60,14 +60,14 @@ def test_a_full_gate_lets_pass_what_need_not_wait() -> None:
 
 def test_breaking_gives_back_everyone_who_waited_in_order() -> None:
     gate = _gate(7, 5)
-    assert gate.break_(_OVER) == ["5.1", "7.0"]
-    assert gate.break_(_OVER) == []
+    assert gate.close(_OVER) == ["5.1", "7.0"]
+    assert gate.close(_OVER) == []
 
 
 def test_nothing_passes_a_broken_gate_not_even_what_was_committed() -> None:
     gate = _gate()
     gate.committed(5)
-    gate.break_(_OVER)
+    gate.close(_OVER)
     with pytest.raises(NotPrimary):
         gate.wait(5, "late")
     assert gate.committed(9) == []
@@ -75,8 +75,8 @@ def test_nothing_passes_a_broken_gate_not_even_what_was_committed() -> None:
 
 def test_a_gate_keeps_the_error_that_broke_it() -> None:
     gate = _gate()
-    gate.break_(_OVER)
-    gate.break_(Overloaded("later", 1))
+    gate.close(_OVER)
+    gate.close(Overloaded("later", 1))
     with pytest.raises(NotPrimary):
         gate.wait(1, "late")
 
@@ -99,7 +99,7 @@ _STEPS = st.lists(
 
 @given(_STEPS)
 def test_a_gate_does_what_a_list_would(steps: list[tuple[str, int]]) -> None:
-    gate, model, mark = Gate[tuple[int, int]](8), list[tuple[int, int]](), -1
+    gate, model, mark = CommitQueue[tuple[int, int]](8), list[tuple[int, int]](), -1
     for number, (verb, value) in enumerate(steps):
         waiter = (value, number)
         if verb == "wait" and value > mark and len(model) == 8:

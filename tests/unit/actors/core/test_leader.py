@@ -41,7 +41,7 @@ def test_once_fenced_a_leader_hears_nothing_and_may_answer_nothing() -> None:
     (first,) = entries.make(start, ["1/1"])
     leader.propose([first], 0.0)
     assert leader.may_answer(0.0)
-    leader.received(A, m.Refused(DATABASE, 2, 2), 0.0)
+    leader.received(A, m.StaleEpoch(DATABASE, 2, 2), 0.0)
     assert not leader.may_answer(0.0)
     assert leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0) == []
     assert leader.committed == start

@@ -12,7 +12,7 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core.chunk import Chunk, Kind
 from raylite.actors.core.log import HeldLog
-from raylite.actors.core.log_index import Location, LogIndex
+from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
@@ -20,7 +20,7 @@ from raylite.policies.quorum import Members
 FIRST_MEMBERS = members_of("a,b,c")
 
 
-def whole(chunks: Sequence[Chunk]) -> list[Chunk]:
+def complete_entries(chunks: Sequence[Chunk]) -> list[Chunk]:
     """The pieces up to the end of the last whole entry."""
     ends = [count for count, chunk in enumerate(chunks, 1) if chunk.last]
     return list(chunks[: ends[-1]]) if ends else []
@@ -40,7 +40,7 @@ def epochs(chunks: Sequence[Chunk]) -> list[tuple[int, int]]:
 
 def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) -> None:
     """The index tells what the list does."""
-    complete = whole(chunks)
+    complete = complete_entries(chunks)
     assert index.chunks == list(chunks)
     assert index.tail == (complete[-1].position if complete else index.base)
     assert index.tail_us == (complete[-1].time_us if complete else 0)
@@ -50,7 +50,9 @@ def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) ->
     assert index.find(index.base) == 0
     assert all(index.find(position) is None for position in gone)
     counts = range(len(chunks) + 1)
-    assert [index.whole(count) for count in counts] == [len(whole(chunks[:count])) for count in counts]
+    assert [index.entry_boundary(count) for count in counts] == [
+        len(complete_entries(chunks[:count])) for count in counts
+    ]
 
 
 @given(st.data())
@@ -62,8 +64,8 @@ def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
     gone: list[Bookmark] = []
     epoch = 1
     for _ in range(data.draw(st.integers(1, 8))):
-        chunks = whole(chunks) if data.draw(st.booleans()) else chunks
-        index.cut(len(chunks))
+        chunks = complete_entries(chunks) if data.draw(st.booleans()) else chunks
+        index.truncate(len(chunks))
         gone = [position for position in gone if index.find(position) is None]
         if not chunks or chunks[-1].last:
             epoch += data.draw(st.integers(0, 1))
@@ -81,7 +83,7 @@ def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
         check(index, chunks, gone)
         kept = data.draw(st.integers(0, len(chunks)))
         gone += [chunk.position for chunk in chunks[kept:]]
-        index.cut(kept)
+        index.truncate(kept)
         chunks = chunks[:kept]
         check(index, chunks, gone)
     assert LogIndex(index.base, FIRST_MEMBERS, chunks).chunks == chunks
@@ -113,7 +115,7 @@ def test_without_members_there_are_none() -> None:
     (chunk,) = entries.make(index.base, ["1/1{a,b}"])
     index.append(chunk)
     assert index.members == members_of("a,b")
-    index.cut(0)
+    index.truncate(0)
     assert index.members is None
 
 
@@ -122,8 +124,8 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     entries = Entries()
     chunks = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
     held = HeldLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
-    held.index.locations += [Location(segment, 0, 1) for segment, _ in enumerate(chunks)]
-    held.forget(20)
+    held.index.locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
+    held.unindex_before(20)
     assert len(held.index.chunks) == 9
     assert held.start is not None
     assert (held.base, held.start.members) == (origin(DATABASE), members_of("a,b,c"))

@@ -27,11 +27,11 @@ class File:
 
     def carry_out(self, effect: core.Effect) -> None:
         match effect:
-            case core.Write():
+            case core.WriteChunks():
                 for chunk, data in zip(effect.chunks, effect.encoded, strict=True):
                     assert describe(self.positions()[-1], data) == chunk
                     self.chunks.append(chunk)
-            case core.Truncate():
+            case core.TruncateChunks():
                 kept = self.positions().index(effect.position)
                 assert kept >= self.shown, "readers have seen that"
                 del self.chunks[kept:]
@@ -40,7 +40,7 @@ class File:
                 assert end > self.shown, "shown twice"
                 assert self.chunks[end - 1].last
                 self.shown = end
-            case core.Answer():
+            case core.ReplyToLeader():
                 if isinstance(effect.message, m.Appended):
                     assert effect.message.position in self.positions()
             case core.Rebuild():
@@ -79,7 +79,7 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         assert log.published >= before
         assert log.published == before or log.published.sequence <= mark.sequence
         assert file.positions()[file.shown] == log.published
-        assert file.chunks[file.shown :] == log.held
+        assert file.chunks[file.shown :] == log.unpublished
         assert log.tail == file.positions()[-1]
         assert log.history.end == log.published
 
@@ -90,9 +90,9 @@ def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> Non
     log = core.ReplicaLog(DATABASE, first.position)
     data = [entries.encoded("1/2"), entries.encoded("1/3")]
     log.receive(m.Append(DATABASE, "", 1, 1, "", first.position, data, third.position, second.position))
-    log.step_back(first.position)
+    log.roll_back(first.position)
     assert (log.published, log.tail) == (first.position, first.position)
     (answer,) = log.receive(
         m.Append(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
     )
-    assert answer == core.Answer(m.Mismatch(DATABASE, 2, 1, first.position, first.position))
+    assert answer == core.ReplyToLeader(m.Mismatch(DATABASE, 2, 1, first.position, first.position))

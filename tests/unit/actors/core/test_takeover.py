@@ -74,7 +74,7 @@ def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
 def answer(log: Log, promised: dict[Member, int], member: Member, ask: m.Promise) -> m.FromFollower:
     """What a follower with this log says, and promises by it."""
     if ask.epoch <= promised[member]:
-        return m.Refused("db", ask.number, promised[member])
+        return m.StaleEpoch("db", ask.number, promised[member])
     promised[member] = ask.epoch
     tail, mark, members, _ = log
     return m.Promised("db", ask.number, ask.epoch, tail, mark, START, members)
@@ -123,7 +123,7 @@ def test_nobody_is_asked_at_a_connection_between_two_attempts() -> None:
     assert takeover.connected(member_of("a")) == []
     takeover.tick(0.0)
     assert [ask.message.epoch for ask in takeover.connected(member_of("a"))] == [1]
-    takeover.received(member_of("b"), m.Refused("db", 2, 5), 0.0)
+    takeover.received(member_of("b"), m.StaleEpoch("db", 2, 5), 0.0)
     assert takeover.connected(member_of("a")) == []
     takeover.tick(RETRY_SECONDS)
     assert [ask.message.epoch for ask in takeover.connected(member_of("a"))] == [6]

@@ -68,5 +68,5 @@ def check(window: Window, everything: list[Chunk]) -> None:
     assert list(window.run(window.first, window.end)) == everything[window.first :]
     for ordinal in inside:
         ends = [end for end in range(window.first + 1, ordinal + 1) if everything[end - 1].last]
-        assert window.whole(ordinal) == (ends[-1] if ends else window.first)
+        assert window.entry_boundary(ordinal) == (ends[-1] if ends else window.first)
         assert list(window.run(ordinal, window.end)) == everything[ordinal:]

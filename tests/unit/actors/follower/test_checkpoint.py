@@ -12,16 +12,22 @@ from tests.unit.actors.follower.test_records import members, positions
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import entries
 
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
-from raylite.actors.follower.checkpoint import Awaited, Checkpoint, Kept, decode, first_needed
+from raylite.actors.follower.checkpoint import (
+    AwaitedRecord,
+    Checkpoint,
+    CheckpointEntry,
+    decode,
+    first_needed,
+)
 from raylite.actors.follower.records import StoreJoined
-from raylite.actors.follower.recovered_log import Recovered
+from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.policies.errors import Corrupt
 
 DIRECTORY = Path("/journal")
 kept = st.builds(
-    Kept,
+    CheckpointEntry,
     st.text(min_size=1, max_size=20),
     st.text(max_size=20),
     st.integers(0, 1 << 32),
@@ -29,11 +35,13 @@ kept = st.builds(
     st.none() | members,
     st.just(((1, 1), (3, 70))),
     st.integers(0, 1 << 50),
-    st.sampled_from(Awaited),
+    st.sampled_from(AwaitedRecord),
     st.booleans(),
     st.booleans(),
 )
-checkpoints = st.builds(Checkpoint, st.integers(1, 1 << 60), st.lists(kept, max_size=3).map(tuple[Kept, ...]))
+checkpoints = st.builds(
+    Checkpoint, st.integers(1, 1 << 60), st.lists(kept, max_size=3).map(tuple[CheckpointEntry, ...])
+)
 
 
 def written(checkpoint: Checkpoint) -> tuple[Disk, bytes]:
@@ -89,12 +97,12 @@ def test_a_damaged_one_counts_as_none() -> None:
     assert log_checkpoint.read(disk, DIRECTORY) is None
 
 
-def holding(oldest: int | None) -> Recovered:
+def holding(oldest: int | None) -> RecoveredLog:
     """A database whose first piece is in that segment; it has none if that is None."""
-    state = Recovered("a")
+    state = RecoveredLog("a")
     if oldest is not None:
-        state.apply(StoreJoined("incarnation"), Location(oldest, 0, 1))
-        state.apply(entries("a", 1)[0].change, Location(oldest, 1, 1))
+        state.apply(StoreJoined("incarnation"), RecordLocation(oldest, 0, 1))
+        state.apply(entries("a", 1)[0].change, RecordLocation(oldest, 1, 1))
     return state
 
 

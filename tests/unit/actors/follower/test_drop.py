@@ -20,7 +20,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.lifecycle.removal import Removal
-from raylite.actors.storage.directory import Directory, Leftovers, remove_copies
+from raylite.actors.storage.directory import Directory, UnusedDirectories, remove_database_directories
 from raylite.actors.storage.files import RealFiles
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
@@ -51,13 +51,13 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
         number = getattr(message, "number", 0)
         assert effects == [core.Reply(None, m.Unknown("db", number, False, True))]
     assert not log.tick(100.0)
-    assert log.missed_seconds(100.0) == 0
+    assert log.lease_overdue_seconds(100.0) == 0
 
 
 def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
-    log = core.FollowerLog("db", "i0", HeldLog(LogIndex(ORIGIN, None)), gave_up=True, started=0.0)
+    log = core.FollowerLog("db", "i0", HeldLog(LogIndex(ORIGIN, None)), discarded=True, started=0.0)
     assert replies(log.receive(m.Drop("db"), None, 1.0)) == [m.Dropped("db")]
-    assert (log.dropped, log.gave_up) == (True, False)
+    assert (log.dropped, log.discarded) == (True, False)
 
 
 @pytest.mark.parametrize("phase", [Phase.TAKING_OVER, Phase.OPEN])
@@ -144,12 +144,12 @@ def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
     Directory.claim(folder / "replica-weur", 0).release()
     (folder / "replica-weur" / "generation-00000001").mkdir()
     with pytest.raises(Unreachable):
-        remove_copies(folder)
+        remove_database_directories(folder)
     assert (folder / "primary").is_dir()
     used.release()
-    remove_copies(folder)
+    remove_database_directories(folder)
     assert not folder.exists()
-    remove_copies(folder)
+    remove_database_directories(folder)
 
 
 def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
         left = Directory.claim(tmp_path / name / "replica-weur", 0)
         left.next_folder()
         left.release()
-    leftovers = Leftovers(tmp_path)
+    leftovers = UnusedDirectories(tmp_path)
     leftovers.remove(0.0, 10.0)
     leftovers.remove(9.0, 10.0)
     woken = Directory.claim(tmp_path / "woken" / "replica-weur", 0)
@@ -190,6 +190,6 @@ def test_of_two_followers_of_a_node_that_remove_copies_at_once_none_falls_over(
         return lock(self, path, seconds)
 
     monkeypatch.setattr(RealFiles, "lock", late)
-    remove_copies(folder)
+    remove_database_directories(folder)
     assert removed
     assert not folder.exists()

@@ -14,20 +14,20 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
-from raylite.actors.core.log import Part
+from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base, Location
+from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.ownership import Owner
-from raylite.actors.follower.records import Record, StoreJoined, take_apart
-from raylite.actors.follower.recovered_log import Recovered
+from raylite.actors.follower.ownership import JournalOwner
+from raylite.actors.follower.records import JournalRecord, StoreJoined, record_fields
+from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import numbers
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.bookmark import origin
@@ -52,11 +52,11 @@ def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     disk = Disk()
     journal = opened(disk)
     made = entries("a", 3)
-    locations = journal.write([*begin("a"), *made, Record("a", StoreCommitted(position_of(made[1])))])
+    locations = journal.write([*begin("a"), *made, JournalRecord("a", StoreCommitted(position_of(made[1])))])
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
-    assert (held.incarnation, held.promised, held.gave_up) == ("incarnation of a", 1, False)
-    log, index = held.held, held.index
+    assert (held.incarnation, held.promised, held.discarded) == ("incarnation of a", 1, False)
+    log, index = held.stored, held.index
     assert (log.base, log.committed, index.tail) == (origin("a"), position_of(made[1]), position_of(made[2]))
     assert index.members is not None
     chunks = [record.change.chunk for record in made if isinstance(record.change, StoreChunk)]
@@ -77,9 +77,9 @@ def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> No
     assert reopened(disk, journal).read_many(locations[3:]) == expected
 
 
-def shown(state: Recovered) -> object:
+def shown(state: RecoveredLog) -> object:
     """All that a state says now."""
-    return deepcopy(vars(state) | {"held": vars(state.held) | {"index": vars(state.index)}})
+    return deepcopy(vars(state) | {"stored": vars(state.stored) | {"index": vars(state.index)}})
 
 
 def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
@@ -89,11 +89,11 @@ def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
     records = [
         *begin("a"),
         *made[:3],
-        Record("a", StoreCommitted(position_of(made[0]))),
-        Record("a", StoreTruncate(position_of(made[1]))),
-        Record("a", StorePromise(5)),
+        JournalRecord("a", StoreCommitted(position_of(made[0]))),
+        JournalRecord("a", StoreTruncate(position_of(made[1]))),
+        JournalRecord("a", StorePromise(5)),
     ]
-    kept = Recovered("a")
+    kept = RecoveredLog("a")
     for record, location in zip(records, journal.write(records), strict=True):
         kept.apply(record.change, location)
     journal.sync()
@@ -112,7 +112,7 @@ def test_the_chunks_of_an_entry_that_was_not_completed_are_cut_for_good() -> Non
     journal.write(entries("a", 1))
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
-    assert not held.gave_up
+    assert not held.discarded
     assert held.end == position_of(entries("a", 1)[0])
 
 
@@ -123,40 +123,50 @@ def test_a_committed_mark_needs_no_sync_of_its_own() -> None:
     journal.write([*begin("a"), *made])
     assert journal.unsynced
     journal.sync()
-    journal.write([Record("a", StoreCommitted(position_of(made[0])))])
+    journal.write([JournalRecord("a", StoreCommitted(position_of(made[0])))])
     assert not journal.unsynced
-    journal.write([Record("a", StorePromise(2))])
+    journal.write([JournalRecord("a", StorePromise(2))])
     assert journal.unsynced
 
 
 def test_a_database_that_was_given_up_may_be_joined_anew() -> None:
     disk = Disk()
     journal = opened(disk)
-    journal.write([*begin("a"), *entries("a", 2), Record("a", StoreGaveUp())])
+    journal.write([*begin("a"), *entries("a", 2), JournalRecord("a", StoreDiscarded())])
     journal.sync()
     journal = reopened(disk, journal)
     held = journal.recovered["a"]
-    assert (held.gave_up, held.incarnation, held.index.chunks) == (True, "incarnation of a", [])
-    journal.write([Record("a", StoreJoined("second")), *entries("a", 1)])
+    assert (held.discarded, held.incarnation, held.index.chunks) == (True, "incarnation of a", [])
+    journal.write([JournalRecord("a", StoreJoined("second")), *entries("a", 1)])
     journal.sync()
     held = reopened(disk, journal).recovered["a"]
-    assert (held.gave_up, held.incarnation, held.promised, len(held.index.chunks)) == (False, "second", 0, 1)
+    assert (held.discarded, held.incarnation, held.promised, len(held.index.chunks)) == (
+        False,
+        "second",
+        0,
+        1,
+    )
 
 
 def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> None:
     disk = Disk()
     journal = opened(disk)
-    journal.write([*begin("a"), *begin("b"), *entries("a", 2), Record("a", StoreDropped())])
+    journal.write([*begin("a"), *begin("b"), *entries("a", 2), JournalRecord("a", StoreDropped())])
     journal.sync()
-    held = Recovered("a")
+    held = RecoveredLog("a")
     for _ in range(2):
         journal = reopened(disk, journal)
         held = journal.recovered["a"]
-        assert (held.dropped, held.gave_up, held.index.chunks, held.index.members) == (True, False, [], None)
+        assert (held.dropped, held.discarded, held.index.chunks, held.index.members) == (
+            True,
+            False,
+            [],
+            None,
+        )
         assert not journal.recovered["b"].dropped
     with pytest.raises(Corrupt):
-        held.apply(StoreJoined("again"), Location(1, 0, 0))
-    journal.write([Record("a", StoreJoined("again"))])
+        held.apply(StoreJoined("again"), RecordLocation(1, 0, 0))
+    journal.write([JournalRecord("a", StoreJoined("again"))])
     journal.sync()
     assert reopened(disk, journal).recovered["a"].dropped
 
@@ -174,18 +184,18 @@ def test_changes_of_a_database_that_was_never_joined_are_damage(
 ) -> None:
     disk = Disk()
     journal = opened(disk)
-    journal.write([Record("b", change), *begin("a")])
+    journal.write([JournalRecord("b", change), *begin("a")])
     journal.sync()
     found = reopened(disk, journal).recovered
-    assert found["b"].gave_up
-    assert not found["a"].gave_up
+    assert found["b"].discarded
+    assert not found["a"].discarded
 
 
 def test_changes_that_cannot_follow_raise_and_change_nothing() -> None:
-    held = Recovered("a")
+    held = RecoveredLog("a")
     location = opened(Disk()).write(begin("a"))[0]
     made = entries("a", 3)
-    for record in [*begin("a"), *made[:2], Record("a", StoreCommitted(position_of(made[0])))]:
+    for record in [*begin("a"), *made[:2], JournalRecord("a", StoreCommitted(position_of(made[0])))]:
         held.apply(record.change, location)
     before = shown(held)
     for change in (
@@ -226,7 +236,7 @@ def test_records_larger_than_a_segment_get_a_larger_one() -> None:
 def test_a_database_id_that_is_too_long_is_our_bug_and_writes_nothing() -> None:
     journal = opened(Disk())
     with pytest.raises(ValueError, match="256 bytes"):
-        journal.write([Record("x" * 256, StorePromise(1))])
+        journal.write([JournalRecord("x" * 256, StorePromise(1))])
     journal.write(begin("a"))
 
 
@@ -234,7 +244,7 @@ def test_another_follower_or_another_system_is_refused() -> None:
     disk = Disk()
     opened(disk).close()
     before = {number: disk.bytes_of(DIRECTORY / "owner") for number in (1,)}
-    for other in (Owner("follower:2", "system"), Owner("follower:1", "another")):
+    for other in (JournalOwner("follower:2", "system"), JournalOwner("follower:1", "another")):
         with pytest.raises(ForeignDirectory, match="follower:1 of system system"):
             Journal.open(DIRECTORY, other, disk, lock_seconds=0)
     assert disk.bytes_of(DIRECTORY / "owner") == before[1]
@@ -286,13 +296,13 @@ def test_after_a_failed_write_or_sync_everything_fails_until_the_next_start(what
         with pytest.raises(StorageFailed):
             journal.sync()
         with pytest.raises(StorageFailed):
-            journal.mark()
+            journal.write_sync_mark()
     assert journal.read(location)
-    assert not reopened(disk, journal).recovered["a"].gave_up
+    assert not reopened(disk, journal).recovered["a"].discarded
 
 
 def _write_and_sync(journal: Journal) -> None:
-    journal.write([Record("a", StorePromise(2))])
+    journal.write([JournalRecord("a", StorePromise(2))])
     journal.sync()
 
 
@@ -312,10 +322,10 @@ def test_a_full_disk_refuses_writes_before_anything_is_written_and_goes_on_once_
     assert len(reopened(disk, journal).recovered["a"].index.chunks) == 60
 
 
-def _write_until_full(journal: Journal, records: list[Record]) -> int:
+def _write_until_full(journal: Journal, records: list[JournalRecord]) -> int:
     for count, record in enumerate(records):
         try:
-            journal.reserve(take_apart(record).size)
+            journal.reserve(record_fields(record).size)
             journal.write([record])
         except StorageFull:
             return count
@@ -368,7 +378,7 @@ def test_a_full_disk_keeps_a_place_for_promises() -> None:
     journal.write(begin("a"))
     _write_until_full(journal, entries("a", 1000, size=4096))
     for epoch in range(2, 100):
-        journal.write([Record("a", StorePromise(epoch))])
+        journal.write([JournalRecord("a", StorePromise(epoch))])
     journal.sync()
     journal.close()
     disk.capacity = 2 << 20
@@ -383,7 +393,7 @@ def test_a_mark_always_has_room() -> None:
         journal.write(begin("a"))
         first = entries("a", 1, size=size)
         count = _write_until_full(journal, first + entries("a", 30, end=position_of(first[0])))
-        journal.mark()
+        journal.write_sync_mark()
         journal.close()
         assert len(disk.bytes_of(DIRECTORY / f"{1:016x}.journal")) == 24 << 10
         disk.capacity = 1 << 20
@@ -506,7 +516,7 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
     position = origin("shop")
-    part = Part(Base(position, Members(())), position, 7, 8)
+    part = UnindexedRange(LogBase(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
-        journal.read_older("shop", part, position, 1000)
+        journal.read_unindexed("shop", part, position, 1000)
     journal.close()

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.log_model import State, Writer, apply, copied, observe, opened, trimmed
 
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.checkpoint import Checkpoint, first_needed
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.records import Record
-from raylite.actors.follower.recovered_log import Recovered
+from raylite.actors.follower.records import JournalRecord
+from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.policies.errors import StorageFailed, StorageFull
 
 
@@ -29,15 +29,15 @@ class Life:
         self.random = Random(seed)
         self.disk = Disk(seed)
         self.certain: State = {}
-        self.uncertain: list[Record] = []
-        self._stored: dict[str, Recovered] = {}
-        self._written: list[tuple[Record, Location]] = []
+        self.uncertain: list[JournalRecord] = []
+        self._stored: dict[str, RecoveredLog] = {}
+        self._written: list[tuple[JournalRecord, RecordLocation]] = []
         self._reached = 0
 
     def start(self) -> Journal:
         """Opens the journal; it must hold `certain` and a prefix of `uncertain`, and then that is certain."""
         journal = opened(self.disk)
-        self._stored, self._written, self._reached = journal.recovered, [], journal.newest
+        self._stored, self._written, self._reached = journal.recovered, [], journal.newest_segment
         found = observe(journal)
         state = copied(self.certain)
         reached = [copied(state)]
@@ -71,7 +71,7 @@ class Life:
                     self._discard(journal)
             journal.prepare()
 
-    def _write(self, journal: Journal, batch: list[Record]) -> None:
+    def _write(self, journal: Journal, batch: list[JournalRecord]) -> None:
         self.uncertain += batch  # before the write: it may be there even if that does not return
         try:
             locations = journal.write(batch)
@@ -81,8 +81,8 @@ class Life:
         self._written += zip(batch, locations, strict=True)
 
     def _mark(self, journal: Journal) -> None:
-        needed = journal.unsynced or journal.unmarked
-        journal.mark()
+        needed = journal.unsynced or journal.needs_sync_mark
+        journal.write_sync_mark()
         if needed:
             self._synced()
 
@@ -91,18 +91,18 @@ class Life:
             apply(self.certain, record)
         self.uncertain = []
         for record, location in self._written:
-            state = self._stored.setdefault(record.database, Recovered(record.database))
+            state = self._stored.setdefault(record.database, RecoveredLog(record.database))
             state.apply(record.change, location)
             self._reached = location.segment
         self._written = []
         if self.random.random() < 0.3:
             for state in self._stored.values():
-                state.forget(self._reached)
+                state.unindex_before(self._reached)
 
     def _discard(self, journal: Journal) -> None:
         """Segments that nobody needs go, whatever is written and not yet synced."""
         states = self._stored.values()
-        journal.discard(Checkpoint.of(states, first_needed(states, self._reached)))
+        journal.delete_segments(Checkpoint.of(states, first_needed(states, self._reached)))
 
 
 def live(life: Life, batches: int) -> None:
@@ -153,7 +153,7 @@ def test_power_may_fail_at_every_step_at_which_segments_go(
 ) -> None:
     """Shorter lives never come to that."""
     batches, steps, whole = 60, list[range](), Life(seed)
-    discard = Journal.discard
+    discard = Journal.delete_segments
 
     def observed(journal: Journal, checkpoint: Checkpoint) -> None:
         before = whole.disk.steps
@@ -162,7 +162,7 @@ def test_power_may_fail_at_every_step_at_which_segments_go(
             steps.append(range(before + 1, whole.disk.steps + 1))
 
     with monkeypatch.context() as patch:
-        patch.setattr(Journal, "discard", observed)
+        patch.setattr(Journal, "delete_segments", observed)
         live(whole, batches)
     for step in steps[0]:
         life = Life(seed)

@@ -10,12 +10,18 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
-from raylite.actors.core.chunk import Header, Kind, Pages, describe, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe, encode
 from raylite.actors.core.log_effects import StoreChunk, StoreDropped, StorePromise
-from raylite.actors.core.log_index import Location
+from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.records import HEAD_BYTES, Encoder, Record, StoreJoined, take_apart
-from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, numbers, path_of
+from raylite.actors.follower.records import (
+    RECORD_HEADER_BYTES,
+    JournalRecord,
+    RecordEncoder,
+    StoreJoined,
+    record_fields,
+)
+from raylite.actors.follower.segment import BLOCK_BYTES, FIRST_RECORD_OFFSET, numbers, path_of
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 
@@ -24,10 +30,10 @@ def segment(number: int) -> Path:
     return path_of(DIRECTORY, number)
 
 
-def stored(disk: Disk, *batches: list[Record]) -> list[list[Location]]:
+def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[RecordLocation]]:
     """One life that writes these batches, each synced, and says so on disk at its end."""
     journal = opened(disk)
-    found: list[list[Location]] = []
+    found: list[list[RecordLocation]] = []
     for batch in batches:
         found.append(journal.write(batch))
         journal.sync()
@@ -36,10 +42,10 @@ def stored(disk: Disk, *batches: list[Record]) -> list[list[Location]]:
 
 
 def given_up(journal: Journal) -> set[str]:
-    return {database for database, held in journal.recovered.items() if held.gave_up}
+    return {database for database, held in journal.recovered.items() if held.discarded}
 
 
-def three_segments(disk: Disk) -> tuple[Location, ...]:
+def three_segments(disk: Disk) -> tuple[RecordLocation, ...]:
     """Databases old, a, b: `old` in segment 1 alone, a and b in segment 2, b in segment 3; b's and a's in 2."""
     stored(disk, begin("old") + entries("old", 2))
     (found,) = stored(disk, begin("a") + begin("b") + entries("a", 2) + entries("b", 2))
@@ -52,7 +58,7 @@ def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_chang
     locations = three_segments(whole)
     expected = observe(opened(whole.copy()))
     for index, location in enumerate(locations):
-        head = range(HEAD_BYTES + 1)  # the ids have one character
+        head = range(RECORD_HEADER_BYTES + 1)  # the ids have one character
         for at in (*head, *range(head.stop, location.size, 11)):
             disk = whole.copy()
             disk.flip(segment(2), location.offset + at, 1 << at % 8)
@@ -67,7 +73,7 @@ def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_chang
 @pytest.mark.parametrize("kind", ["promise", "chunk"])
 def test_a_record_that_turns_up_in_another_ones_place_is_damage(kind: str) -> None:
     disk = Disk()
-    changes = [Record("a", StorePromise(8)), Record("a", StorePromise(9))]
+    changes = [JournalRecord("a", StorePromise(8)), JournalRecord("a", StorePromise(9))]
     two = changes if kind == "promise" else entries("a", 2)
     (found,) = stored(disk, begin("a") + two + begin("b"))
     first, second = found[3:5]
@@ -83,7 +89,7 @@ def test_a_chunk_whose_bytes_do_not_continue_the_log_is_damage_though_its_checks
     disk = Disk()
     (first,) = entries("a", 1)
     assert isinstance(first.change, StoreChunk)
-    wrong = Record("a", StoreChunk(first.change.chunk, first.change.encoded[:-1] + b"x"))
+    wrong = JournalRecord("a", StoreChunk(first.change.chunk, first.change.encoded[:-1] + b"x"))
     stored(disk, [*begin("a"), *begin("b"), wrong])
     assert given_up(opened(disk)) == {"a"}
 
@@ -96,17 +102,17 @@ def test_what_was_given_up_stays_so_even_if_the_damage_heals() -> None:
     disk.flip(segment(2), location.offset + location.size - 1)
     journal = opened(disk)
     assert given_up(journal) == {"b"}
-    journal.write([Record("b", StoreJoined("again")), *entries("b", 1)])
+    journal.write([JournalRecord("b", StoreJoined("again")), *entries("b", 1)])
     journal.sync()
     journal.close()
     disk.flip(segment(2), location.offset + location.size - 1)
     held = opened(disk).recovered["b"]
-    assert (held.gave_up, held.incarnation, len(held.index.chunks)) == (False, "again", 1)
+    assert (held.discarded, held.incarnation, len(held.index.chunks)) == (False, "again", 1)
 
 
 def test_damage_to_what_a_deleted_database_once_held_concerns_nobody() -> None:
     disk = Disk()
-    (found,) = stored(disk, [*begin("a"), *entries("a", 2), Record("a", StoreDropped()), *begin("b")])
+    (found,) = stored(disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDropped()), *begin("b")])
     disk.flip(segment(1), found[3].offset + found[3].size - 1)
     journal = opened(disk)
     assert given_up(journal) == set()
@@ -116,7 +122,9 @@ def test_damage_to_what_a_deleted_database_once_held_concerns_nobody() -> None:
 def test_a_deleted_database_stays_deleted_whoever_else_is_damaged() -> None:
     for index in (3, -1):
         disk = Disk()
-        (found,) = stored(disk, [*begin("a"), *entries("a", 2), Record("a", StoreDropped()), *begin("b")])
+        (found,) = stored(
+            disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDropped()), *begin("b")]
+        )
         disk.flip(segment(1), found[index].offset)
         journal = opened(disk)
         assert given_up(journal) == {"b"}
@@ -126,7 +134,7 @@ def test_a_deleted_database_stays_deleted_whoever_else_is_damaged() -> None:
 def test_a_lost_record_of_a_database_with_no_other_record_there_counts_for_every_database() -> None:
     disk = Disk()
     stored(disk, begin("old") + begin("rare"))
-    (found,) = stored(disk, [Record("rare", StorePromise(7)), *begin("a"), *entries("a", 1)])
+    (found,) = stored(disk, [JournalRecord("rare", StorePromise(7)), *begin("a"), *entries("a", 1)])
     disk.flip(segment(2), found[0].offset)
     assert given_up(opened(disk)) == {"old", "rare", "a"}
 
@@ -134,7 +142,9 @@ def test_a_lost_record_of_a_database_with_no_other_record_there_counts_for_every
 def test_a_lost_record_of_a_database_that_has_another_there_spares_databases_elsewhere() -> None:
     disk = Disk()
     stored(disk, begin("old") + begin("b"))
-    found = stored(disk, [Record("b", StorePromise(7))], [Record("b", StorePromise(8)), *begin("a")])
+    found = stored(
+        disk, [JournalRecord("b", StorePromise(7))], [JournalRecord("b", StorePromise(8)), *begin("a")]
+    )
     disk.flip(segment(2), found[0][0].offset)
     assert given_up(opened(disk)) == {"a", "b"}
 
@@ -180,7 +190,7 @@ def test_a_shortened_segment_is_damage() -> None:
     disk = Disk()
     three_segments(disk)
     descriptor = disk.open(segment(2))
-    disk.truncate(descriptor, FIRST + 300)
+    disk.truncate(descriptor, FIRST_RECORD_OFFSET + 300)
     disk.close(descriptor)
     assert given_up(opened(disk)) == {"a", "b"}
 
@@ -190,9 +200,9 @@ def test_the_newest_data_counts_as_protected_once_the_journal_has_been_idle() ->
     journal = opened(disk)
     location = journal.write(begin("a") + entries("a", 1))[-1]
     journal.sync()
-    assert journal.unmarked
-    journal.mark()
-    assert not journal.unmarked
+    assert journal.needs_sync_mark
+    journal.write_sync_mark()
+    assert not journal.needs_sync_mark
     disk.lose_power()
     disk.flip(segment(1), location.offset + location.size - 1)
     assert given_up(opened(disk)) == {"a"}
@@ -228,7 +238,7 @@ def test_records_of_a_torn_tail_do_not_come_back_behind_what_is_written_next() -
     journal = opened(disk)
     journal.write(begin("a") + begin("b"))
     journal.sync()
-    lost = journal.write([*entries("a", 1), Record("b", StorePromise(9))])
+    lost = journal.write([*entries("a", 1), JournalRecord("b", StorePromise(9))])
     disk.kill()
     disk.flip(segment(1), lost[0].offset + 60)
     for _ in range(3):
@@ -243,14 +253,15 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
     probe = Disk()
     (found,) = stored(probe, begin("a") + entries("a", 1, size=4096))
     inside = found[-1].offset + found[-1].size - 4096
-    forged = Encoder(1, b"guessed!", inside, inside, set())
+    forged = RecordEncoder(1, b"guessed!", inside, inside, set())
     for record in begin("victim"):
-        forged.add(take_apart(record))
+        forged.add(record_fields(record))
     encoded = encode(
-        Header(Kind.WRITE, True, 1, 1, 0, 0, 4096, 1), Pages((1,), (forged.take().ljust(4096, b"\0"),))
+        ChunkHeader(Kind.WRITE, True, 1, 1, 0, 0, 4096, 1),
+        ChunkPages((1,), (forged.take().ljust(4096, b"\0"),)),
     )
     disk = Disk()
-    chunk = Record("a", StoreChunk(describe(origin("a"), encoded), encoded))
+    chunk = JournalRecord("a", StoreChunk(describe(origin("a"), encoded), encoded))
     (found,) = stored(disk, [*begin("a"), chunk])
     disk.flip(segment(1), found[-1].offset)
     journal = opened(disk)
@@ -268,7 +279,7 @@ def test_reading_a_damaged_chunk_raises() -> None:
         disk.flip(segment(1), offset)
     assert len(journal.read(location)) > 512
     with pytest.raises(Corrupt, match="invalid record header"):
-        journal.read(Location(1, location.offset + 1, location.size - 1))
+        journal.read(RecordLocation(1, location.offset + 1, location.size - 1))
 
 
 def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewhere() -> None:

@@ -14,7 +14,7 @@ from tests.unit.log_model import DATABASES, chunk_of, entry
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.log_effects import StoreChunk
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
@@ -51,7 +51,7 @@ class Leader:
         if not self.log and not self.base.sequence:
             await self._join(life)
         for answer in await asyncio.gather(*self.say(life)):
-            assert not isinstance(answer, m.Refused | m.Mismatch | m.DiskFull | m.Unknown), answer
+            assert not isinstance(answer, m.StaleEpoch | m.Mismatch | m.DiskFull | m.Unknown), answer
         if self._random.random() < 0.03:
             await self._contradict(life)
 
@@ -121,11 +121,11 @@ class Leader:
     def _rebase(self) -> m.ToFollower:
         """Now and then the follower has missed so much that it begins anew, far behind all that it has."""
         self.number += 1
-        base = Base(self.committed, MEMBERS, ((1, 1),), 7)
+        base = LogBase(self.committed, MEMBERS, ((1, 1),), 7)
         if self._random.random() < 0.2:
             sequence = self.positions[-1].sequence + self._random.randint(1, 100)
             position = Bookmark(self.epoch, sequence, self.base.history, self._random.randbytes(12))
-            base = Base(position, MEMBERS, ((1, 1), (self.epoch, sequence)), 8)
+            base = LogBase(position, MEMBERS, ((1, 1), (self.epoch, sequence)), 8)
             self.base, self.committed, self.log = position, position, []
         return m.Rebase(self.database, self.incarnation, self.number, self.epoch, base)
 

@@ -12,7 +12,7 @@ from tests.unit.log_model import DIRECTORY, begin, entries, opened
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Checkpoint
-from raylite.actors.follower.records import Parts, Record
+from raylite.actors.follower.records import JournalRecord, RecordFields
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 
@@ -40,7 +40,7 @@ def damaged(part="record"):
 
 def discard_everything(disk):
     journal = opened(disk)
-    journal.discard(Checkpoint(journal.newest, ()))
+    journal.delete_segments(Checkpoint(journal.newest_segment, ()))
     journal.close()
     opened(disk).close()
 
@@ -76,7 +76,7 @@ def test_intact_journal_has_no_quarantine():
 
 
 @pytest.mark.parametrize(
-    ("limit", "value"), [("QUARANTINE_FILES", 2), ("QUARANTINE_BYTES", 3 * segments.FIRST)]
+    ("limit", "value"), [("QUARANTINE_FILES", 2), ("QUARANTINE_BYTES", 3 * segments.FIRST_RECORD_OFFSET)]
 )
 def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, value):
     monkeypatch.setattr(limits, limit, value)
@@ -88,11 +88,11 @@ def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, valu
 def later_chunk(disk, patch):
     first, *_ = entries("new", 1)
     change = msgspec.structs.replace(first.change, encoded=b"\x09" + first.change.encoded[1:])
-    stored(disk, [*begin("new"), Record("new", change)])
+    stored(disk, [*begin("new"), JournalRecord("new", change)])
 
 
 def later_kind(disk, patch):
-    patch.setattr("raylite.actors.follower.journal.take_apart", lambda _: Parts(99, b"new"))
+    patch.setattr("raylite.actors.follower.journal.record_fields", lambda _: RecordFields(99, b"new"))
     stored(disk, begin("new"))
 
 

@@ -16,28 +16,34 @@ from raylite.actors.core.log_effects import (
     StoreBootstrap,
     StoreChunk,
     StoreCommitted,
+    StoreDiscarded,
     StoreDropped,
-    StoreGaveUp,
     StorePromise,
     StoreTruncate,
 )
-from raylite.actors.core.log_index import Base
+from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.records import (
     POSITION_BYTES,
     SYNCED,
     Change,
-    Encoder,
-    Head,
-    Kind,
-    Parts,
-    Record,
+    JournalRecord,
+    RecordEncoder,
+    RecordFields,
+    RecordHeader,
+    RecordKind,
     StoreJoined,
     decode_change,
-    decode_head,
     decode_position,
-    take_apart,
+    decode_record_header,
+    record_fields,
 )
-from raylite.actors.follower.segment import BLOCK_BYTES, FIRST, Header, decode_header, encode_header
+from raylite.actors.follower.segment import (
+    BLOCK_BYTES,
+    FIRST_RECORD_OFFSET,
+    SegmentHeader,
+    decode_header,
+    encode_header,
+)
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
@@ -59,25 +65,25 @@ changes: st.SearchStrategy[Change] = st.one_of(
     st.builds(StoreTruncate, positions),
     st.builds(StoreBootstrap, members),
     st.builds(
-        StoreBase, st.builds(Base, positions, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50))
+        StoreBase, st.builds(LogBase, positions, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50))
     ),
     st.builds(StoreJoined, st.text(min_size=1)),
-    st.just(StoreGaveUp()),
+    st.just(StoreDiscarded()),
     st.just(StoreDropped()),
 )
-records = st.builds(Record, st.text(min_size=1, max_size=60), changes)
+records = st.builds(JournalRecord, st.text(min_size=1, max_size=60), changes)
 
 
-def head_of(data: bytes, index: int, offset: int, salt: bytes = SALT) -> Head:
-    head = decode_head(memoryview(data), index, offset, salt)
+def head_of(data: bytes, index: int, offset: int, salt: bytes = SALT) -> RecordHeader:
+    head = decode_record_header(memoryview(data), index, offset, salt)
     assert head is not None
     return head
 
 
 @given(st.lists(records, min_size=1, max_size=8), st.integers(0, 1 << 30))
-def test_records_come_back_as_they_were_one_behind_the_other(made: list[Record], offset: int) -> None:
-    encoder = Encoder(3, SALT, offset, 77, set())
-    locations = [encoder.add(take_apart(one)) for one in made]
+def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalRecord], offset: int) -> None:
+    encoder = RecordEncoder(3, SALT, offset, 77, set())
+    locations = [encoder.add(record_fields(one)) for one in made]
     data = encoder.take()
     index, seen = 0, set[str]()
     for record, location in zip(made, locations, strict=True):
@@ -94,8 +100,8 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[Record],
 @given(positions, st.binary())
 def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) -> None:
     chunk = Chunk(position, ChunkKind.WRITE, 0, True, len(encoded))
-    parts = take_apart(Record("a", StoreChunk(chunk, encoded)))
-    encoder = Encoder(1, SALT, 0, 0, set())
+    parts = record_fields(JournalRecord("a", StoreChunk(chunk, encoded)))
+    encoder = RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(parts)
     data = encoder.take()
     head = head_of(data, 0, 0)
@@ -108,18 +114,18 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
 
 @given(records, st.data())
 def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
-    record: Record, data: st.DataObject
+    record: JournalRecord, data: st.DataObject
 ) -> None:
-    encoder = Encoder(1, SALT, 500, 0, set())
-    encoder.add(take_apart(record))
+    encoder = RecordEncoder(1, SALT, 500, 0, set())
+    encoder.add(record_fields(record))
     encoded = encoder.take()
     size = head_of(encoded, 0, 500).payload - 500
-    assert decode_head(memoryview(encoded), 0, 501, SALT) is None
-    assert decode_head(memoryview(encoded), 0, 500, b"another!") is None
-    assert decode_head(memoryview(encoded)[: size - 1], 0, 500, SALT) is None
+    assert decode_record_header(memoryview(encoded), 0, 501, SALT) is None
+    assert decode_record_header(memoryview(encoded), 0, 500, b"another!") is None
+    assert decode_record_header(memoryview(encoded)[: size - 1], 0, 500, SALT) is None
     damaged = bytearray(encoded)
     damaged[data.draw(st.integers(0, size - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert decode_head(memoryview(damaged), 0, 500, SALT) is None
+    assert decode_record_header(memoryview(damaged), 0, 500, SALT) is None
 
 
 @given(st.integers(0, 20), st.binary(max_size=40))
@@ -128,47 +134,49 @@ def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, paylo
         change = decode_change(kind, memoryview(payload))
     except Corrupt:
         return
-    assert kind not in (Kind.CHUNK, Kind.SYNCED)
-    assert kind in tuple(Kind)
+    assert kind not in (RecordKind.CHUNK, RecordKind.SYNCED)
+    assert kind in tuple(RecordKind)
     assert isinstance(change, Change)
 
 
 def test_a_mark_names_no_database_and_counts_for_none() -> None:
-    encoder = Encoder(1, SALT, 0, 40, {b"a"})
+    encoder = RecordEncoder(1, SALT, 0, 40, {b"a"})
     encoder.add(SYNCED)
     head = head_of(encoder.take(), 0, 0)
-    assert (head.kind, head.database, head.databases, head.synced) == (Kind.SYNCED, "", 1, 40)
+    assert (head.kind, head.database, head.databases, head.synced) == (RecordKind.SYNCED, "", 1, 40)
 
 
 def test_a_segments_header_is_read_from_either_copy_and_only_under_its_own_number() -> None:
-    header = Header(9, SALT, 8, 12345, 3, 9000, 2)
+    header = SegmentHeader(9, SALT, 8, 12345, 3, 9000, 2)
     encoded = encode_header(header)
-    assert len(encoded) == FIRST
+    assert len(encoded) == FIRST_RECORD_OFFSET
     assert decode_header(encoded, 9) == header
     assert decode_header(bytes(BLOCK_BYTES) + encoded[BLOCK_BYTES:], 9) == header
     assert decode_header(encoded[:BLOCK_BYTES], 9) == header
     assert decode_header(encoded, 8) is None
-    for short in (b"", encoded[:40], bytes(FIRST)):
+    for short in (b"", encoded[:40], bytes(FIRST_RECORD_OFFSET)):
         assert decode_header(short, 9) is None
 
 
 def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
-    encoder = Encoder(1, SALT, 0, 0, set())
+    encoder = RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(SYNCED)
     fixed = bytearray(encoder.take()[:-4])
     fixed[12] = 2
     later = bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))
     with pytest.raises(UnsupportedVersion, match="version 2"):
-        decode_head(memoryview(later), 0, 0, SALT)
+        decode_record_header(memoryview(later), 0, 0, SALT)
 
 
 def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
-    encoder = Encoder(1, b"saltsalt", 0, 0, set())
-    encoder.add(Parts(Kind.GAVE_UP, b"\xff\xfe"))
-    assert decode_head(memoryview(encoder.take()), 0, 0, b"saltsalt") is None
+    encoder = RecordEncoder(1, b"saltsalt", 0, 0, set())
+    encoder.add(RecordFields(RecordKind.DISCARDED, b"\xff\xfe"))
+    assert decode_record_header(memoryview(encoder.take()), 0, 0, b"saltsalt") is None
 
 
-@pytest.mark.parametrize("kind", [Kind.COMMITTED, Kind.CUT, Kind.GAVE_UP, Kind.DROPPED])
-def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: Kind) -> None:
+@pytest.mark.parametrize(
+    "kind", [RecordKind.COMMITTED, RecordKind.TRUNCATED, RecordKind.DISCARDED, RecordKind.DROPPED]
+)
+def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: RecordKind) -> None:
     with pytest.raises(Corrupt):
         decode_change(kind, memoryview(origin("a").pack() + b"x"))

@@ -16,11 +16,11 @@ from tests.unit.log_model import DIRECTORY, begin, chunk_of, entries, entry, ope
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreBase
-from raylite.actors.core.log_index import Base, Location
+from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower import checkpoint
-from raylite.actors.follower.checkpoint import Checkpoint, keep_deleted
-from raylite.actors.follower.log_store import StoredLogs
-from raylite.actors.follower.records import Record, StoreJoined
+from raylite.actors.follower.checkpoint import Checkpoint, tombstone_of
+from raylite.actors.follower.log_store import LogStore
+from raylite.actors.follower.records import JournalRecord, StoreJoined
 from raylite.actors.follower.segment import path_of
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Cork
@@ -40,9 +40,7 @@ class Life:
         self.crashes: list[BaseException] = []
         self.answers: list[Payload] = []
         self.journal = opened(disk, segment_bytes=segment_bytes)
-        self.logs = StoredLogs(
-            self.journal, self._hold, self.crashes.append, Cork(asyncio.get_running_loop())
-        )
+        self.logs = LogStore(self.journal, self._hold, self.crashes.append, Cork(asyncio.get_running_loop()))
         self._reading = set[asyncio.Task[None]]()
 
     def _answered(self, answer: asyncio.Future[Payload]) -> None:
@@ -144,14 +142,14 @@ def test_a_full_disk_takes_what_trims_a_log_however_many_reigns_that_log_tells_o
     """What would have given room back was refused for lack of room."""
     disk = Disk()
     made = entries("a", 1200, size=1024)
-    reigns = Base(
+    reigns = LogBase(
         position_of(made[0]),
         Members((Member("follower:1", INCARNATION),)),
         tuple((epoch, 1) for epoch in range(1, 200)),
     )
 
     async def main() -> None:
-        stored(disk, [*begin("a"), Record("a", StoreBase(reigns))])
+        stored(disk, [*begin("a"), JournalRecord("a", StoreBase(reigns))])
         life, end, answer = Life(disk, 1 << 20), reigns.position, None
         disk.capacity = 0
         for one in made[1:]:
@@ -185,9 +183,9 @@ def test_a_full_disk_gives_back_what_nobody_needs() -> None:
             trimmed, end = end, position
         disk.capacity = 0
         assert isinstance(await life.ask(m.Compact("a", INCARNATION, trimmed)), m.Compacted)
-        first = life.journal.oldest
+        first = life.journal.oldest_segment
         life.logs.tick(1000.0)
-        assert first < life.journal.oldest == life.journal.newest
+        assert first < life.journal.oldest_segment == life.journal.newest_segment
         assert not life.crashes
 
     asyncio.run(main())
@@ -198,11 +196,11 @@ def test_a_journal_that_is_left_idle_says_on_disk_up_to_where_it_is_synced() -> 
 
     async def body(life: Life) -> None:
         await life.ask(append(0, 1))
-        assert life.journal.unmarked
+        assert life.journal.needs_sync_mark
         life.logs.tick(1.0)
-        assert life.journal.unmarked, "it was just written to"
+        assert life.journal.needs_sync_mark, "it was just written to"
         life.logs.tick(2.0)
-        assert not life.journal.unmarked
+        assert not life.journal.needs_sync_mark
 
     play(disk, body)
 
@@ -319,7 +317,7 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
     disk.flip(path_of(DIRECTORY, joined.segment), joined.offset + joined.size - 1)
 
     async def body(life: Life) -> None:
-        assert life.logs.damaged == ["b"]
+        assert life.logs.corrupt_logs == ["b"]
         assert isinstance(await life.ask(m.Inspect("a")), m.Holding)
         assert isinstance(await life.ask(m.Join("b")), m.Joined)
 
@@ -330,12 +328,12 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_are_gone(begins: bool) -> None:
     """What is left of it could be the end of another one, whose beginning is in the checkpoint."""
     disk, positions = Disk(), [origin("b"), *map(position_of, entries("b", 3))]
-    written: list[tuple[Record, Location]] = []
+    written: list[tuple[JournalRecord, RecordLocation]] = []
 
     async def body(life: Life) -> None:
         write = life.journal.write
 
-        def noting(records: Sequence[Record]) -> list[Location]:
+        def noting(records: Sequence[JournalRecord]) -> list[RecordLocation]:
             locations = write(records)
             written.extend(zip(records, locations, strict=True))
             return locations
@@ -345,10 +343,10 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
         assert isinstance(joined, m.Joined)
         if begins:
             await _fill(life)
-            base = Base(positions[3], Members((Member("follower:1", joined.incarnation),)))
+            base = LogBase(positions[3], Members((Member("follower:1", joined.incarnation),)))
             await life.ask(m.Rebase("b", joined.incarnation, 1, 1, base))
         life.logs.tick(1.0)
-        assert life.journal.oldest > 1
+        assert life.journal.oldest_segment > 1
 
     async def fill_first(life: Life) -> None:
         await _fill(life)
@@ -359,15 +357,15 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
     (location,) = (at for one, at in written if one.database == "b" and isinstance(one.change, change))
     disk.kill()
     disk.flip(path_of(DIRECTORY, location.segment), location.offset + location.size - 1)
-    assert opened(disk).recovered["b"].gave_up
+    assert opened(disk).recovered["b"].discarded
 
 
 async def _fill(life: Life) -> None:
     """Begins one more segment, and has nothing in those before it that is needed."""
-    newest, held = life.journal.newest, await life.ask(m.Inspect("a"))
+    newest, held = life.journal.newest_segment, await life.ask(m.Inspect("a"))
     assert isinstance(held, m.Holding)
     end = held.tail
-    while life.journal.newest == newest:
+    while life.journal.newest_segment == newest:
         one = chunk_of(entry("a", end, size=4096)[0])
         sent = m.Append("a", INCARNATION, 1, 1, "directory", end, [one.encoded], one.chunk.position, end)
         await life.ask(sent)
@@ -395,9 +393,9 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
     async def compact(life: Life, now: float) -> None:
         await _fill(life)
         life.logs.tick(now)
-        assert life.journal.oldest == life.journal.newest
+        assert life.journal.oldest_segment == life.journal.newest_segment
         whole = Checkpoint.of(
-            life.logs._logs.values(), life.journal.oldest, map(keep_deleted, life.logs._deleted)
+            life.logs._logs.values(), life.journal.oldest_segment, map(tombstone_of, life.logs._deleted)
         )
         found = checkpoint.read(disk, DIRECTORY)
         assert found is not None
@@ -430,22 +428,22 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         await life.ask(idle)
         await _fill(life)
         life.logs.tick(10.0)
-        assert life.journal.oldest < life.journal.newest
-        assert life.logs.unled(math.inf, 1.0) == ["pinning"]
+        assert life.journal.oldest_segment < life.journal.newest_segment
+        assert life.logs.leaderless(math.inf, 1.0) == ["pinning"]
         await life.ask(pinning)
         life.logs.tick(20.0)
-        assert life.journal.oldest == life.journal.newest
+        assert life.journal.oldest_segment == life.journal.newest_segment
         pinning = await _written(life, "late")
         await _fill(life)
         life.logs.tick(30.0)
         with monkeypatch.context() as patch:
             for name in ("idle", "late"):
-                patch.delattr(life.logs._logs[name], "held")  # any visit raises
+                patch.delattr(life.logs._logs[name], "stored")  # any visit raises
             await life.ask(m.Join("new"))
             life.logs.tick(40.0)
-        monkeypatch.delattr(life.logs._logs["idle"], "held")
+        monkeypatch.delattr(life.logs._logs["idle"], "stored")
         await life.ask(pinning)
         life.logs.tick(50.0)
-        assert life.journal.oldest == life.journal.newest
+        assert life.journal.oldest_segment == life.journal.newest_segment
 
     assert not play(Disk(), body).crashes

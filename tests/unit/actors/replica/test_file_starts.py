@@ -18,7 +18,7 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory, Record
-from raylite.actors.storage.files import Direct
+from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import origin
@@ -40,7 +40,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 # A full disk
 
 
-class Full(Direct):
+class Full(RealWalMedium):
     """A disk that has room for so many more bytes of the WAL."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from raylite.actors.replica.wal_index import (
     IndexHeader,
     WalIndex,
 )
-from raylite.actors.storage.files import Direct
+from raylite.actors.storage.files import RealWalMedium
 from raylite.policies.errors import Corrupt
 
 HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
@@ -54,7 +54,7 @@ class Indexed:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.write_bytes(bytes(BLOCK_BYTES))
-        self.index = WalIndex(path, Direct())
+        self.index = WalIndex(path, RealWalMedium())
         self.frames: list[int] = []
 
     def add(self, pages: list[int]) -> None:
@@ -136,7 +136,7 @@ def test_a_header_of_which_a_byte_differs_is_not_believed(tmp_path: Path, at: in
     indexed.index.close()
 
 
-class Recorder(Direct):
+class Recorder(RealWalMedium):
     """Notes the order of stores into the header."""
 
     def __init__(self) -> None:

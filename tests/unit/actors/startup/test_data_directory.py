@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.follower.ownership import Owner
+from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform.paths import node_directory
 from raylite.actors.startup.cold_location import cold_address
 from raylite.actors.startup.data_directory import DataDirectory, Holding
@@ -27,7 +27,7 @@ def _directory(path: Path) -> DataDirectory:
 def _journal(directory: DataDirectory, number: int, system_id: str) -> None:
     folder = directory.path / "followers" / str(number)
     folder.mkdir(parents=True)
-    (folder / "owner").write_bytes(msgspec.json.encode(Owner(f"follower:{number}", system_id)))
+    (folder / "owner").write_bytes(msgspec.json.encode(JournalOwner(f"follower:{number}", system_id)))
 
 
 def test_a_directory_founds_a_system_once(tmp_path: Path) -> None:

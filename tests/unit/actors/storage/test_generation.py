@@ -17,7 +17,7 @@ from tests.unit.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, Record, seal_keys
+from raylite.actors.storage.directory import Directory, Record, encode_keys_file
 from raylite.actors.storage.generation import Generation, Replay
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
@@ -371,5 +371,5 @@ def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory.write_record(short)
     directory.write_keys(short.certain, Keys(0))
     assert directory.read_record() == short
-    assert (tmp_path / "keys").read_bytes() == seal_keys(short.certain, Keys(0))
+    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.certain, Keys(0))
     directory.release()

@@ -16,8 +16,8 @@ from raylite.actors.storage.wal_format import (
     FRAME_HEADER_BYTES,
     HEADER_BYTES,
     PAGE_SIZE,
+    ByteOrder,
     Checksum,
-    Order,
     WalHeader,
     checksum,
     frame_offset,
@@ -26,10 +26,10 @@ from raylite.actors.storage.wal_format import (
 )
 from raylite.policies.errors import Corrupt
 
-ORDERS: tuple[Order, ...] = ("little", "big")
+ORDERS: tuple[ByteOrder, ...] = ("little", "big")
 
 
-def chained_by_word(frames: bytes, start: Checksum, order: Order) -> Checksum:
+def chained_by_word(frames: bytes, start: Checksum, order: ByteOrder) -> Checksum:
     """The slow, obvious model: SQLite's loop over the words."""
     for at in range(0, len(frames), FRAME_BYTES):
         start = checksum(frames[at : at + 8], start, order)
@@ -40,7 +40,7 @@ def chained_by_word(frames: bytes, start: Checksum, order: Order) -> Checksum:
 @pytest.mark.parametrize("order", ORDERS)
 @settings(max_examples=20, deadline=None)
 @given(seed=st.integers(0, 2**32), start=st.tuples(*[st.integers(0, 2**32 - 1)] * 2))
-def test_frames_are_sealed_as_the_loop_over_words_would(order: Order, seed: int, start: Checksum) -> None:
+def test_frames_are_sealed_as_the_loop_over_words_would(order: ByteOrder, seed: int, start: Checksum) -> None:
     randbytes = Random(seed).randbytes
     frames = bytearray(3 * FRAME_BYTES)
     for index in range(3):
@@ -54,7 +54,7 @@ def test_frames_are_sealed_as_the_loop_over_words_would(order: Order, seed: int,
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_a_header_comes_back_as_it_went(order: Order) -> None:
+def test_a_header_comes_back_as_it_went(order: ByteOrder) -> None:
     header = WalHeader(order, 7, b"12345678")
     encoded, _ = header.encode()
     assert len(encoded) == HEADER_BYTES
