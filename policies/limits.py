@@ -375,13 +375,15 @@ DAMAGED_AGAIN_SECONDS = 3600.0
 DIRECTORY_LOCK_SECONDS = 10.0
 """Time that a process waits for its predecessor to release the lock on a directory."""
 
-# Cold storage
+# Django's regular expressions
 PATTERN_SECONDS = 0.5
 """Time that one of Django's regular expressions may spend on one value."""
 PATTERN_CHARACTERS = 1000
 """Maximum length of one of Django's regular expressions."""
 PATTERN_DEPTH = 4
 """Maximum nesting of counted groups in such an expression, because compilation has no time limit."""
+
+# Cold storage
 COLD_SEGMENT_BYTES = 16 << 20
 """Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
@@ -420,18 +422,6 @@ COLD_NEAR_SECONDS = 5.0
 """Duration of a round of catching up from cold storage below which the rest of the log comes from replication."""
 COLD_CHECK_SECONDS = 5.0
 """A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
-CANCELLED_QUERIES = 1000
-"""Number of recently cancelled queries that a process remembers, in case they arrive there later."""
-LONG_QUERY_SECONDS = 1.0
-"""Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
-TALLIED_TEXTS = 1000
-"""Maximum number of distinct statements for which a primary or replica keeps statistics."""
-TALLIED_CHARACTERS = 1000
-"""Length to which the SQL in query statistics is truncated."""
-METRICS_SECONDS = 5.0
-"""Interval at which actors report metrics and log changes of state."""
-LOG_BYTES = 16 << 20
-"""Size at which a node's log file is rotated. One older file is kept."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 COLD_TRIM_SECONDS = 60.0
@@ -465,6 +455,20 @@ COLD_SWEEP_SECONDS = 3600.0
 """Interval at which a primary deletes expired history from cold storage."""
 COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
+
+# Monitoring and cancellation
+CANCELLED_QUERIES = 1000
+"""Number of recently cancelled queries that a process remembers, in case they arrive there later."""
+LONG_QUERY_SECONDS = 1.0
+"""Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
+TALLIED_TEXTS = 1000
+"""Maximum number of distinct statements for which a primary or replica keeps statistics."""
+TALLIED_CHARACTERS = 1000
+"""Length to which the SQL in query statistics is truncated."""
+METRICS_SECONDS = 5.0
+"""Interval at which actors report metrics and log changes of state."""
+LOG_BYTES = 16 << 20
+"""Size at which a node's log file is rotated. One older file is kept."""
 
 # Connections
 FRAME_BYTES = (1 << 20) + CHUNK_BYTES + APPEND_BYTES + RESULT_BYTES
