@@ -18,8 +18,8 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.catalogue.primary import CataloguePrimary, PrimaryMethods
-from raylite.actors.registry.catalogue.tokens import TokenBook, TokenMethods
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.catalogue.tokens import TokenBook
 from raylite.actors.registry.draining.draining import Drains
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
@@ -43,7 +43,9 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.rebuilding import Rebuilding
 from raylite.actors.registry.supervision.supervisor import Supervision
 from raylite.actors.registry.upkeep import Upkeep
+from raylite.actors.service.metrics import Metric
 from raylite.actors.service.service import Surroundings
+from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
 from raylite.policies.config import extra_takeover_seconds
@@ -64,19 +66,20 @@ from raylite.policies.placement.followers import crowded, primary_region
 from raylite.policies.placement.replication import Replication
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
-from raylite.policies.status import Overview
+from raylite.policies.status import ActorStatus, CopyCheck, Overview, Tally, UnderWay
 from raylite.policies.system import (
     REGISTRY_DATABASE,
     PrimaryConfig,
     Settings,
     Site,
 )
+from raylite.policies.tokens import Token
 
 OPEN_SECONDS: Final = 30.0
 """Time that a caller waits for the catalogue to open, with the default lease."""
 
 
-class Registry(TokenMethods, PrimaryMethods):
+class Registry:
     """The control plane. Its public coroutine methods are Ray calls.
 
     A change commits to the catalogue first. The `Reconciler` then makes the cluster match.
@@ -103,7 +106,7 @@ class Registry(TokenMethods, PrimaryMethods):
         self._id, self._settings, self._cluster = config.database_id, settings, cluster
         self._is_original, hold = rebuilt is None, primary.hold
         self._catalogue = catalogue = Catalogue(self._id, primary.execute)
-        self.token_book = TokenBook(catalogue.run, self.ready)
+        self._tokens = TokenBook(catalogue.run)
         self._versions = Versions()
         self._databases = databases = Databases(catalogue, self._in_doubt)
         self._awake = databases.awake
@@ -182,6 +185,9 @@ class Registry(TokenMethods, PrimaryMethods):
             self._upkeep.survey_soon,
         )
         hold(self._upkeep.survey())
+
+    def __repr__(self) -> str:
+        return repr(self.primary)
 
     def fence(self) -> None:
         """Stop serving at once, without waiting for anything. See `Service.fence`."""
@@ -523,9 +529,8 @@ class Registry(TokenMethods, PrimaryMethods):
             seen, present = await self._catalogue.get(name), await self._present()
             rebuilt = await self._rebuilding.decide(seen, present, gone)
             async with self._databases.unchanged(seen) as entry:
-                await self._rebuilding.look(
-                    entry, present, gone
-                )  # A database that was being created may have looked lost, so check again under its lock.
+                # A database that was being created may have looked lost, so check again under its lock.
+                await self._rebuilding.look(entry, present, gone)
                 await self._databases.rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(name)
@@ -541,6 +546,23 @@ class Registry(TokenMethods, PrimaryMethods):
         """Send the whole routing table to the routing actor, which has none after its restart."""
         await self.ready()
         await self._publication.publish()
+
+    # API tokens
+
+    async def add_token(self, token: Token) -> None:
+        """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
+        await self.ready()
+        await self._tokens.add(token)
+
+    async def tokens(self) -> list[Token]:
+        """Return all tokens, sorted by name."""
+        await self.ready()
+        return await self._tokens.all()
+
+    async def revoke_token(self, name: str) -> None:
+        """Delete the token with this name. Raises `NotAllowed` if there is none."""
+        await self.ready()
+        await self._tokens.revoke(name)
 
     # Draining
 
@@ -646,3 +668,65 @@ class Registry(TokenMethods, PrimaryMethods):
 
     async def _find(self, database_id: str) -> DatabaseEntry | None:
         return self._awake.by_id(database_id) or await self._catalogue.find(database_id)
+
+    # The calls that tools make on every primary, which go to the catalogue's
+
+    async def up(self) -> None:
+        """Return once the catalogue's primary is up. See `Primary.up`."""
+        await self.primary.up()
+
+    async def endpoint(self) -> Endpoint:
+        """Return the network address of the catalogue's primary. See `Primary.endpoint`."""
+        return await self.primary.endpoint()
+
+    async def ask(self, encoded: bytes) -> bytes:
+        """Handle an encoded request to the catalogue's primary. See `Primary.ask`."""
+        return await self.primary.ask(encoded)
+
+    async def leave(self) -> None:
+        """Terminate the registry actor without a restart. See `Primary.leave`."""
+        await self.primary.leave()
+
+    async def status(self) -> ActorStatus:
+        """Return the status of the catalogue's primary, with the registry's problems. See `Primary.status`."""
+        return await self.primary.status()
+
+    async def metrics(self) -> list[Metric]:
+        """Return the metrics of the catalogue's primary. See `Primary.metrics`."""
+        return await self.primary.metrics()
+
+    async def insights(self) -> dict[str, Tally]:
+        """Return the statistics of the catalogue's statements. See `Primary.insights`."""
+        return await self.primary.insights()
+
+    async def queries(self) -> list[UnderWay]:
+        """Return the catalogue's queries in flight. See `Primary.queries`."""
+        return await self.primary.queries()
+
+    async def cancel(self, number: int) -> None:
+        """Cancel one of the catalogue's queries. See `Primary.cancel`."""
+        await self.primary.cancel(number)
+
+    async def check(self) -> CopyCheck:
+        """Check the integrity of the catalogue's database file. See `Primary.check`."""
+        return await self.primary.check()
+
+    async def flush(self) -> None:
+        """Upload the catalogue's committed entries to cold storage. See `Primary.flush`."""
+        await self.primary.flush()
+
+    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
+        """Quiesce the catalogue's primary. See `Primary.settle`."""
+        return await self.primary.settle(database_id, idle_seconds, trims)
+
+    async def replace_follower(self, follower: str, other: str = "") -> str:
+        """Replace one of the catalogue's followers. See `Primary.replace_follower`."""
+        return await self.primary.replace_follower(follower, other)
+
+    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
+        """Accept the loss of entries that the catalogue's log lacks. See `Primary.resolve_followers`."""
+        return await self.primary.resolve_followers(others)
+
+    async def resolve_cold_storage(self, take: bool) -> list[str]:
+        """Resolve a conflict between the catalogue and cold storage. See `Primary.resolve_cold_storage`."""
+        return await self.primary.resolve_cold_storage(take)

@@ -1,4 +1,4 @@
-"""The primary of the catalogue's database, and the methods of the registry actor that go to it."""
+"""The primary of the catalogue's database, which runs inside the registry actor."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.metrics import Metric
 from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Surroundings
-from raylite.actors.stream.hello import Endpoint
 from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, CopyCheck, Tally, UnderWay
+from raylite.policies.status import ActorStatus
 from raylite.policies.system import REGISTRY, PrimaryConfig, Settings
 
 
@@ -92,72 +90,3 @@ class CataloguePrimary(Primary):
     async def has_foreign_archive(self) -> bool:
         """Return whether cold storage holds another history of the catalogue."""
         return self.archiving is not None and await self.archiving.foreign_entry() is not None
-
-
-class PrimaryMethods:
-    """The methods that tools call on every primary. The registry forwards them to the catalogue's."""
-
-    primary: CataloguePrimary
-
-    def __repr__(self) -> str:
-        return repr(self.primary)
-
-    async def up(self) -> None:
-        """See `Primary.up`."""
-        await self.primary.up()
-
-    async def endpoint(self) -> Endpoint:
-        """See `Primary.endpoint`."""
-        return await self.primary.endpoint()
-
-    async def ask(self, encoded: bytes) -> bytes:
-        """See `Primary.ask`."""
-        return await self.primary.ask(encoded)
-
-    async def leave(self) -> None:
-        """See `Primary.leave`."""
-        await self.primary.leave()
-
-    async def status(self) -> ActorStatus:
-        """See `Primary.status`."""
-        return await self.primary.status()
-
-    async def metrics(self) -> list[Metric]:
-        """See `Primary.metrics`."""
-        return await self.primary.metrics()
-
-    async def insights(self) -> dict[str, Tally]:
-        """See `Primary.insights`."""
-        return await self.primary.insights()
-
-    async def queries(self) -> list[UnderWay]:
-        """See `Primary.queries`."""
-        return await self.primary.queries()
-
-    async def cancel(self, number: int) -> None:
-        """See `Primary.cancel`."""
-        await self.primary.cancel(number)
-
-    async def check(self) -> CopyCheck:
-        """See `Primary.check`."""
-        return await self.primary.check()
-
-    async def flush(self) -> None:
-        """See `Primary.flush`."""
-        await self.primary.flush()
-
-    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
-        """See `Primary.settle`."""
-        return await self.primary.settle(database_id, idle_seconds, trims)
-
-    async def replace_follower(self, follower: str, other: str = "") -> str:
-        """See `Primary.replace_follower`."""
-        return await self.primary.replace_follower(follower, other)
-
-    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
-        """See `Primary.resolve_followers`."""
-        return await self.primary.resolve_followers(others)
-
-    async def resolve_cold_storage(self, take: bool) -> list[str]:
-        """See `Primary.resolve_cold_storage`."""
-        return await self.primary.resolve_cold_storage(take)

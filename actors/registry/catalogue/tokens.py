@@ -15,10 +15,10 @@ Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 
 
 class TokenBook:
-    """Reads and writes API tokens. A write is durable when its method returns. `ready` waits for the catalogue."""
+    """Reads and writes API tokens. A write is durable when its method returns."""
 
-    def __init__(self, run: Run, ready: Callable[[], Awaitable[object]]) -> None:
-        self._run, self._ready = run, ready
+    def __init__(self, run: Run) -> None:
+        self._run = run
 
     async def add(self, token: Token) -> None:
         """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
@@ -30,7 +30,6 @@ class TokenBook:
             "INSERT INTO tokens SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7"
             f" WHERE (SELECT count(*) FROM tokens) < {limits.TOKENS} RETURNING id"
         )
-        await self._ready()
         try:
             made = await self._run(insert, *values)
         except ConstraintError:
@@ -44,36 +43,16 @@ class TokenBook:
 
     async def all(self) -> list[Token]:
         """Return all tokens, sorted by name."""
-        await self._ready()
         columns = "id, name, digest, scope, database_id, created_us, expires_us"
         return [_token(row) for row in await self._run(f"SELECT {columns} FROM tokens ORDER BY name")]
 
     async def revoke(self, name: str) -> None:
         """Delete the token with this name. Raises `NotAllowed` if there is none."""
-        await self._ready()
         if not await self._run("DELETE FROM tokens WHERE name = ? RETURNING id", name):
             raise NotAllowed(
                 f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
             )
         log.audit(log.Act("", "revoke token", name, log.DONE))
-
-
-class TokenMethods:
-    """The same as methods of the registry's actor."""
-
-    token_book: TokenBook
-
-    async def add_token(self, token: Token) -> None:
-        """See `TokenBook.add`."""
-        await self.token_book.add(token)
-
-    async def tokens(self) -> list[Token]:
-        """See `TokenBook.all`."""
-        return await self.token_book.all()
-
-    async def revoke_token(self, name: str) -> None:
-        """See `TokenBook.revoke`."""
-        await self.token_book.revoke(name)
 
 
 def _token(row: tuple[Value, ...]) -> Token:
