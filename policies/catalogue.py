@@ -168,14 +168,3 @@ class RoutingTable(msgspec.Struct, frozen=True):
     source: str = ""
     since: int = 0
     gone: tuple[str, ...] = ()
-
-    def followed_by(self, next_: RoutingTable) -> RoutingTable:
-        """Apply the registry's next table. Return this one if the next is older, or applies to another version."""
-        if next_.version <= self.version or next_.since not in (0, self.version):
-            return self
-        if not next_.since:
-            return next_
-        routes = {**self.routes, **next_.routes}
-        for name in next_.gone:
-            routes.pop(name, None)
-        return RoutingTable(next_.version, routes)

@@ -100,7 +100,10 @@ class FakeCluster:
         return self.there
 
     async def publish(self, table: RoutingTable) -> None:
-        self.table = self.table.followed_by(table)
+        if table.version > self.table.version and table.since in (0, self.table.version):
+            kept = self.table.routes if table.since else {}
+            routes = {name: one for name, one in (kept | table.routes).items() if name not in table.gone}
+            self.table = RoutingTable(table.version, routes)
 
     async def published(self) -> int:
         return self.table.version
