@@ -18,7 +18,7 @@ from raylite.policies.quorum import Members
 PAGE_DATABASES: Final = 1000
 """Databases that one step of the audit checks. A step blocks the registry's event loop for a few milliseconds."""
 _STEPS_PER_INTERVAL: Final = 60
-"""Steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
+"""Number of audit steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
 
 Ask = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
@@ -55,18 +55,18 @@ def followers_of(members: Members | None) -> list[str]:
 
 
 class FollowerAudit:
-    """Walks the catalogue page by page. A hibernating database has no primary that would notice a lost follower.
+    """Checks the catalogue page by page. A hibernating database has no primary that would notice a lost follower.
 
     Args:
         page: Returns up to a number of databases whose names follow a name.
         present: Returns the followers on live nodes.
         ask: Calls a follower.
         repair: Repairs one database.
-        width: Returns the number of databases that may be awake for repair at a time.
+        max_repairs: Returns the number of databases that may be awake for repair at a time.
         clock: Returns the time in seconds.
 
     Attributes:
-        behind: The ids of databases of which a follower still has entries that the others have trimmed.
+        uncompacted: The ids of databases of which a follower still has entries that the others have compacted.
         is_complete: Set once `holder_sets` covers every database.
     """
 
@@ -105,7 +105,7 @@ class FollowerAudit:
         self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
 
     async def run(self) -> None:
-        """Take a census, and then audit until cancelled."""
+        """Check every database once without repairs, and then audit until cancelled."""
         await self.census()
         while True:
             await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._after else 1))
@@ -118,7 +118,8 @@ class FollowerAudit:
         after, silent = "", set[str]()
 
         async def ask(follower: str, message: m.CheckLogs) -> object:
-            return None if follower in silent else await self._ask(follower, message)  # one timeout in all
+            # a silent follower causes only one timeout
+            return None if follower in silent else await self._ask(follower, message)
 
         while not self.is_complete.is_set():
             try:
@@ -141,7 +142,7 @@ class FollowerAudit:
                 self._this_pass.add(frozenset(held))
 
     async def step(self) -> bool:
-        """Check one page and repair its databases, the most damaged first. Return False if time ran out."""
+        """Check one page and repair its databases, those with most lost logs first. Return False if time ran out."""
         entries = await self._page(self._after, PAGE_DATABASES)
         found, now = await lacking(self._ask, entries), self._clock()
         self._note_holders(entries, found)

@@ -39,7 +39,7 @@ from raylite.policies.system import Node, Site, Suitability
 Clock = Callable[[], float]
 
 _REMEMBERED_LOGS = 4096
-"""New logs that are known to exist, so that a database's first wake need not create its log again."""
+"""Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""
 
 
 class _Retry(msgspec.Struct, frozen=True):
@@ -279,7 +279,7 @@ class Enlistment:
     async def substitute(
         self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
     ) -> str:
-        """See `Registrar.substitute`. Followers close to the region `near` are preferred.
+        """Choose a follower to replace a member, preferably close to the region `near`. See `Registrar.substitute`.
 
         If every follower is a member already, raylite takes another node.
         """
@@ -330,7 +330,7 @@ class Enlistment:
             self._founded.put(entry.database_id, entry.members)
 
     async def found_once(self, entry: DatabaseEntry) -> None:
-        """As `found`, unless that has succeeded recently and no member has failed to respond."""
+        """Bootstrap a database's log, unless that has succeeded recently and no member has failed to respond."""
         if self._founded.get(entry.database_id, None) != entry.members:
             await self.found(entry)
 
