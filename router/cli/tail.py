@@ -19,8 +19,8 @@ from raylite.router.cli.rendering import display, json_value
 from raylite.router.client.moments import as_text
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.api import Change
 from raylite.router.features.feed.filter import NOW, TableFilter
+from raylite.router.features.feed.reader import Change
 
 _PIPE_CHECK_SECONDS: Final = 1.0
 """How soon the command notices a closed pipe while no changes arrive."""

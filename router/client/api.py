@@ -1,6 +1,5 @@
 """The functions of the client API, collected from the modules that implement them."""
 
-from raylite.router.admin.routing_policy import set_routing_policy
 from raylite.router.client.catalogue import (
     create_database,
     database_page,
@@ -25,7 +24,6 @@ __all__ = [
     "list_databases",
     "local",
     "open_entry",
-    "set_routing_policy",
     "settings",
     "shutdown",
     "undelete_database",

@@ -15,6 +15,7 @@ import msgspec
 from raylite.actors.platform.stop import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
+from raylite.policies.features.feed import Alteration
 from raylite.policies.features.transfer import Imported, Kind
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
@@ -24,14 +25,18 @@ from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
 from raylite.router.client.moments import Moment, bookmark_in, past_time_us
-from raylite.router.client.sessions import AsyncSession, AsyncTransaction, run_transaction
+from raylite.router.client.sessions import (
+    AsyncDatabaseOrSession,
+    AsyncSession,
+    AsyncTransaction,
+    run_transaction,
+)
 from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
-from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import Bindable, checked, seconds_of
 from raylite.router.execution.results import Asked, Result, results_of
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.calls.api import AsyncCalls
-from raylite.router.features.feed.api import AsyncFeed
+from raylite.router.features.feed.settings import alter_feed, retention, table_names
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import export_format
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
@@ -48,7 +53,7 @@ __all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 T = TypeVar("T")
 
 
-class AsyncDatabase(AsyncFeed, AsyncCalls):
+class AsyncDatabase(AsyncDatabaseOrSession):
     """The asyncio version of `Database`, created by `raylite.connect_async`.
 
     Use the handle, and every object that it creates, on one event loop at a time. Errors and pickling are the same as
@@ -59,6 +64,8 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         name: The database's name.
         seconds: The default time limit for a query, in seconds.
     """
+
+    _asker: PrimaryAsker
 
     def __init__(
         self,
@@ -81,7 +88,7 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         return self._router.region
 
     @property
-    def asker(self) -> Asker:
+    def asker(self) -> PrimaryAsker:
         """Internal: the object that runs the queries."""
         return self._asker
 
@@ -187,7 +194,7 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         table_format = export_format(target, kind, schema=schema, data=data, escape_formulas=escape_formulas)
         if table_format is not None:
             return await loading.export_table(
-                self, target, tables, table_format, escape_formulas, progress, timeout
+                self._asker, target, tables, table_format, escape_formulas, progress, timeout
             )
         form = export_kind(target, kind)
         if form is Kind.SQLITE and chosen != Selection():
@@ -237,7 +244,25 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         options = ReadOptions(
             kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
         )
-        return await loading.load(self, table, source, options, progress, timeout)
+        return await loading.load(self._asker, table, source, options, progress, timeout)
+
+    async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
+        await alter_feed(self._asker, Alteration(enable=table_names((table, *tables))), timeout)
+
+    async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Stop recording the changes of some tables. See `Database.disable_changes`."""
+        await alter_feed(self._asker, Alteration(disable=table_names((table, *tables))), timeout)
+
+    async def set_change_retention(
+        self,
+        *,
+        keep_seconds: float | None = None,
+        keep_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
+        await alter_feed(self._asker, retention(keep_seconds, keep_bytes), timeout)
 
     async def create_vector_index(
         self,
@@ -250,15 +275,17 @@ class AsyncDatabase(AsyncFeed, AsyncCalls):
         timeout: float | None = None,
     ) -> VectorIndex:
         """Create or update the vector index of a column. See `Database.create_vector_index`."""
-        return await vector_indexes.create_index(self, table, column, dimensions, metric, rebuild, timeout)
+        return await vector_indexes.create_index(
+            self._asker, table, column, dimensions, metric, rebuild, timeout
+        )
 
     async def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
         """Drop the vector index of a column. See `Database.drop_vector_index`."""
-        return await vector_indexes.drop_index(self, table, column, timeout)
+        return await vector_indexes.drop_index(self._asker, table, column, timeout)
 
     async def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
         """Return the database's vector indexes. See `Database.vector_indexes`."""
-        return await vector_indexes.list_indexes(self, timeout)
+        return await vector_indexes.list_indexes(self._asker, timeout)
 
     async def _newest(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""

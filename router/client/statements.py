@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from typing import overload
 
@@ -13,7 +12,7 @@ from raylite.policies.query import Mode, OwnSql, Value
 from raylite.policies.query import Statement as Text
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
-from raylite.router.execution.cursors import AsyncRowStream, in_batches
+from raylite.router.execution.cursors import AsyncRowStream, in_batches, open_stream
 from raylite.router.execution.parameters import (
     Bindable,
     Parameters,
@@ -21,7 +20,6 @@ from raylite.router.execution.parameters import (
     checked,
     counted,
     listed,
-    seconds_of,
     values,
     with_rows,
 )
@@ -93,9 +91,7 @@ class AsyncStatement:
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
-        seconds = seconds_of(timeout, self._asker.config.query_seconds, self._asker.config)
-        asked = await self.batched().ask(timeout)
-        return AsyncRowStream(self._asker.router, asked, seconds, asyncio.get_running_loop())
+        return await open_stream(self._asker, self._text, timeout)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""

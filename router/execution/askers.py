@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
 
 from raylite.policies.config import Config
-from raylite.policies.query import Mode, Query, Statement
-from raylite.router.execution.parameters import seconds_of
+from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
+from raylite.router.execution.parameters import checked, seconds_of
 from raylite.router.execution.results import (
     Asked,
     asked_of,
@@ -52,6 +52,14 @@ class Asker(Protocol):
         `seconds` is the timeout, or None for the default. See `Router.ask` for `permit`.
         """
         ...
+
+
+async def select(
+    asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
+) -> list[tuple[Any, ...]]:
+    """Run a read that raylite itself has written, and return its rows. See `OwnSql`."""
+    asked = await asker.ask(Mode.RUN, (checked(Mode.RUN, OwnSql(sql), params),), seconds)
+    return asked.answer.results[0].rows
 
 
 class PrimaryAsker:

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from raylite.actors.platform.executor import DaemonExecutor
 from raylite.policies import limits
-from raylite.policies.errors import OutcomeUnknown
+from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.router.execution.exit_order import at_exit
 
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
@@ -158,3 +158,11 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 
 
 background = Background()
+
+
+def run_read_only(work: Coroutine[object, object, T], seconds: float) -> T:
+    """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
+    try:
+        return background.run(work, seconds)
+    except OutcomeUnknown as error:
+        raise Unreachable(error.database, error.reason) from None

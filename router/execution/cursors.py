@@ -12,9 +12,11 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.cursor import CursorBatch
 from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
-from raylite.policies.query import Answer, Rows, Statement, Value
+from raylite.policies.query import Answer, Mode, Rows, Statement, Value
+from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
 from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked, Meta, results_of
 from raylite.router.query.cursor import BatchFetcher
 from raylite.router.query.router import Router
@@ -223,3 +225,10 @@ class AsyncRowStream(_Stream):
         self._first, self._is_closed = [], True
         if self._later is not None:
             await self._later.release()
+
+
+async def open_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
+    """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
+    batch_seconds = seconds_of(seconds, asker.config.query_seconds, asker.config)
+    asked = await asker.ask(Mode.RUN, (in_batches(statement),), seconds)
+    return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())

@@ -21,6 +21,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement, from_failure
 from raylite.policies.session import FIRST_PRIMARY, SessionState
+from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import (
     Asked,
@@ -76,6 +77,12 @@ class SessionAsker:
         arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
         rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
         return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
+
+    @property
+    def bookmark(self) -> str:
+        """The bookmark of the newest state that the session has seen, or "" if it has seen none."""
+        seen = self.state.bookmark
+        return str(seen) if seen else ""
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
         """See `Asker.read`. D1 queries come from remote users, so they never run in this process."""
@@ -229,6 +236,11 @@ class SessionAsker:
                 self.state = self.state.advance(bookmark)
         except BookmarkError as error:
             self._foreign = error
+
+
+def session_of(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
+    """Return a new session on the same database, with the same default timeout."""
+    return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 
 def recalled(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:

@@ -19,8 +19,10 @@ from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
 from raylite.router.execution.results import Asked
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.api import AsyncChanges, Change, feed_info
 from raylite.router.features.feed.filter import NOW, TableFilter
+from raylite.router.features.feed.reader import Change
+from raylite.router.features.feed.settings import feed_info
+from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.live.queries import ResultPoller
 from raylite.router.http.endpoints import DATABASE, Endpoints
 from raylite.router.http.error_text import RefusedQuery

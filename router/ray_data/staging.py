@@ -88,7 +88,8 @@ class Staging:
         load = TableLoad(self.target.table, columns, staged)
         imported = _retried(
             lambda: background.run(
-                loading.load_staged(database.inner, load, seconds), seconds + limits.THREAD_GRACE_SECONDS
+                loading.load_staged(database.inner.asker, load, seconds),
+                seconds + limits.THREAD_GRACE_SECONDS,
             ),
             seconds,
         )

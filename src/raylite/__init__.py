@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from raylite.policies.status import Restored, TimeSpan, Verified
     from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.admin.held_nodes import held_nodes
+    from raylite.router.admin.routing_policy import set_routing_policy
     from raylite.router.client.api import (
         connect,
         connect_async,
@@ -60,7 +61,6 @@ if TYPE_CHECKING:
         init,
         list_databases,
         local,
-        set_routing_policy,
         shutdown,
     )
     from raylite.router.client.database import AsyncDatabase, DatabaseInfo
@@ -70,11 +70,10 @@ if TYPE_CHECKING:
     from raylite.router.execution.cursors import AsyncRowStream, RowStream
     from raylite.router.execution.records import Record
     from raylite.router.execution.results import Meta, Result, Timings
-    from raylite.router.features.feed.api import FeedInfo
     from raylite.router.features.feed.reader import Change
-    from raylite.router.features.feed.snapshot import AsyncSnapshot
+    from raylite.router.features.feed.settings import FeedInfo
+    from raylite.router.features.feed.snapshot import AsyncSnapshot, Snapshot
     from raylite.router.features.feed.streams import AsyncChanges, Changes
-    from raylite.router.features.feed.sync import Snapshot
     from raylite.router.features.files.tables.options import Loaded
     from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Step
     from raylite.router.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
@@ -96,19 +95,18 @@ _LAZY: Final = {
         "init",
         "list_databases",
         "local",
-        "set_routing_policy",
         "shutdown",
     ),
     "router.execution.cursors": ("AsyncRowStream", "RowStream"),
     "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
     "router.admin.draining": ("drain_node", "undrain_node"),
     "router.admin.held_nodes": ("held_nodes",),
+    "router.admin.routing_policy": ("set_routing_policy",),
     "router.features.live.queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
-    "router.features.feed.api": ("FeedInfo",),
+    "router.features.feed.settings": ("FeedInfo",),
     "router.features.feed.reader": ("Change",),
-    "router.features.feed.snapshot": ("AsyncSnapshot",),
+    "router.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
     "router.features.feed.streams": ("AsyncChanges", "Changes"),
-    "router.features.feed.sync": ("Snapshot",),
     "router.execution.records": ("Record",),
     "router.execution.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),

@@ -11,11 +11,11 @@ from raylite.policies import limits
 from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as Text
-from raylite.router.client.sessions import TransactionAsker
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
 from raylite.router.execution.parameters import counted, seconds_of
 from raylite.router.execution.results import Asked
+from raylite.router.execution.transactions import TransactionAsker
 from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
 from raylite.router.query.write import WritePermit
 
@@ -57,14 +57,6 @@ class Blocking:
 
     async def _run(self, mode: Mode, texts: Sequence[Text], seconds: float, permit: WritePermit) -> Asked:
         return await self._asker.ask(mode, counted(texts), seconds, permit)
-
-
-def run_read_only(work: Coroutine[object, object, T], seconds: float) -> T:
-    """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
-    try:
-        return background.run(work, seconds)
-    except OutcomeUnknown as error:
-        raise Unreachable(error.database, error.reason) from None
 
 
 def call_soon(callback: Callable[[], None]) -> None:

@@ -12,29 +12,28 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import TransactionLost
+from raylite.policies.features.feed import Alteration
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.query import Mode
 from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.client.moments import Moment
-from raylite.router.client.sync.base import run_read_only
 from raylite.router.client.sync.past import Past
-from raylite.router.client.sync.session import Session
+from raylite.router.client.sync.session import DatabaseOrSession, Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.execution.background import background
+from raylite.router.execution.background import background, run_read_only
 from raylite.router.execution.parameters import checked, seconds_of
 from raylite.router.execution.results import Result, results_of
-from raylite.router.features.calls.sync import Calls
-from raylite.router.features.feed.sync import Feed
+from raylite.router.features.feed.settings import alter_feed, retention, table_names
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Watch
 
 T = TypeVar("T")
 
 
-class Database(Feed, Calls):
+class Database(DatabaseOrSession):
     """A handle for one database, created by `raylite.connect`. Threads may share a handle.
 
     Queries that are sent through the handle run on the primary, so they see every acknowledged write. Use
@@ -441,6 +440,57 @@ class Database(Feed, Calls):
 
         The method exists for `contextlib.closing` and for code that was written for other database libraries.
         """
+
+    def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Record all later changes of some tables in the change feed. Do nothing for a table that is already enabled.
+
+        The setting is stored in the database. Read the changes with `changes`, and the existing rows with `snapshot`.
+
+        Args:
+            table: The name of an ordinary table.
+            *tables: The names of more tables.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Raises:
+            StatementError: A table does not exist.
+            NotAllowed: A name belongs to a view, a virtual table or a table with a VIRTUAL generated column.
+        """
+        self._alter_feed(Alteration(enable=table_names((table, *tables))), timeout)
+
+    def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Stop recording the changes of some tables. The changes that were recorded stay readable.
+
+        Args:
+            table: The name of a table.
+            *tables: The names of more tables.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Raises:
+            StatementError: A table does not exist, and was never in the feed.
+        """
+        self._alter_feed(Alteration(disable=table_names((table, *tables))), timeout)
+
+    def set_change_retention(
+        self,
+        *,
+        keep_seconds: float | None = None,
+        keep_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Limit the age and the size of the change feed, and trim it now. Later writes keep it within the limits.
+
+        Args:
+            keep_seconds: The age at which a change is trimmed, at first seven days. None leaves it as it is.
+            keep_bytes: The size above which the oldest changes are trimmed, at first 1 GiB. None leaves it as it is.
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Raises:
+            ParameterError: A limit is negative or not a finite number.
+        """
+        self._alter_feed(retention(keep_seconds, keep_bytes), timeout)
+
+    def _alter_feed(self, alteration: Alteration, timeout: float | None) -> None:
+        self._wait(partial(alter_feed, self._asker, alteration), timeout)
 
     def create_vector_index(
         self,

@@ -2,23 +2,165 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
+from typing import Any, TypeVar, overload
 
 from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as Text
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import LEAST_SECONDS
+from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
+from raylite.router.execution.background import run_read_only
 from raylite.router.execution.results import Result
-from raylite.router.features.calls.sync import Calls
-from raylite.router.features.feed.sync import FeedReads
+from raylite.router.features.calls.request import FunctionCall
+from raylite.router.features.feed.settings import FeedInfo, feed_info, table_names
+from raylite.router.features.feed.snapshot import Snapshot, take_snapshot
+from raylite.router.features.feed.streams import Changes
+
+T = TypeVar("T")
 
 
-class Session(FeedReads, Calls):
+class DatabaseOrSession(Queries):
+    """The methods that `Database` and `Session` share: they read the change feed and call functions."""
+
+    def changes(
+        self,
+        after: str | None = None,
+        *,
+        follow: bool = True,
+        idle_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> Changes:
+        """Return an iterator over the committed changes of the tables that `enable_changes` has named.
+
+        Changes arrive in commit order, without a gap or a duplicate, also over a failover. A database reads them from
+        the primary, and a session from the nearest replica.
+
+        Args:
+            after: The `cursor` of a change or a snapshot. The default is to start with the oldest change that is kept.
+            follow: Whether to wait for new changes. If False, the iteration ends at the feed's current end.
+            idle_timeout: End the iteration after waiting this many seconds for a change. None waits forever.
+            timeout: The time limit for each read, including its retries, in seconds. The default is 30.
+
+        Returns:
+            An iterator over `Change` objects. Its first step reads the feed, and can raise the errors below.
+
+        Raises:
+            ChangeCursorError: The cursor is malformed, belongs to another database, is older than the changes that are
+                kept, or was removed from the history by a restore.
+            ParameterError: The feed was never enabled.
+            Unavailable: The database did not respond within `timeout`. The iterator can continue afterwards.
+
+        Example:
+            ```python
+            db.enable_changes("orders")
+            db.execute("INSERT INTO orders (customer, qty) VALUES ('linus', 2)")
+            for change in db.changes(follow=False):
+                print(change.table, change.op, change.old, change.new)
+            ```
+        """
+        seconds = self._timeout(timeout)
+        return Changes(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=seconds)
+
+    def snapshot(self, *tables: str, timeout: float | None = None) -> Snapshot:
+        """Read the tables of the change feed in one state, together with the cursor of that state.
+
+        Args:
+            *tables: The tables to read. The default is all tables of the feed.
+            timeout: The time limit for each batch of rows, in seconds. The default is 30.
+
+        Returns:
+            An iterator over pairs of a table's name and a row. It has the attributes `cursor` and `tables`.
+
+        Raises:
+            ParameterError: A table is not in the feed.
+            CursorLost: The copy that served the snapshot stopped during the iteration. Take a new snapshot.
+
+        Example:
+            ```python
+            db.enable_changes("orders")
+            with db.snapshot("orders") as snapshot:
+                orders = {row["id"]: row for table, row in snapshot}
+            later = db.changes(after=snapshot.cursor)
+            ```
+        """
+        seconds = self._timeout(timeout)
+        work = take_snapshot(self._asker, table_names(tables), seconds)
+        return Snapshot(run_read_only(work, 2 * seconds + limits.THREAD_GRACE_SECONDS), seconds)
+
+    def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
+        """Return the change feed's tables, limits, size and current end.
+
+        Args:
+            timeout: The time limit for the call, in seconds. The default is 30.
+
+        Returns:
+            The settings and state. Pass its `cursor` to `changes` to get only the changes from now on.
+        """
+        seconds = self._timeout(timeout)
+        return run_read_only(feed_info(self._asker, seconds), seconds + limits.THREAD_GRACE_SECONDS)
+
+    @overload
+    def call(
+        self, function: Callable[..., Coroutine[Any, Any, T]], /, *args: object, timeout: float | None = None
+    ) -> T: ...
+    @overload
+    def call(self, function: Callable[..., T], /, *args: object, timeout: float | None = None) -> T: ...
+    def call(self, function: Callable[..., Any], /, *args: object, timeout: float | None = None) -> Any:
+        """Run `function(tx, *args)` in one transaction on the primary's node, and return its result.
+
+        The whole transaction takes one round trip, and concurrent calls share a commit. The function and its arguments
+        are pickled, and the function runs in a separate process. The transaction commits when the function returns.
+        If the function raises an exception, the transaction is rolled back and `call` raises that exception.
+
+        The transaction commits at most once, but the function can run several times, for example after a failover. It
+        should therefore have no side effects outside the database.
+
+        Args:
+            function: A function that takes a `Transaction`, or an `async def` function that takes an
+                `AsyncTransaction`. It must not use any other raylite connection.
+            *args: The function's further arguments. For keyword arguments, use `functools.partial`.
+            timeout: The time limit for the call, in seconds, including waits and retries. The default is 30. The
+                function itself can run for at most the `transaction_seconds` setting.
+
+        Returns:
+            A copy of the function's return value.
+
+        Raises:
+            FunctionError: The function could not be loaded, ended its process, or returned an unpicklable value.
+            LimitExceeded: The function ran for too long or used too much memory, or its data is too large.
+            ParameterError: The function or an argument cannot be pickled, or the function is a generator.
+            NotAllowed: The operator has switched functions off, or the function refers to a database handle.
+            UnsupportedVersion: The primary's node has another minor version of Python.
+            Unavailable: The call could not run. Nothing was applied, so a retry is safe.
+            OutcomeUnknown: The transaction may or may not have been committed.
+            PartlyApplied: The function called `commit`, and then failed with one of raylite's errors.
+            OutcomeNotKept: The transaction was committed, but its result was lost and was too large to send again.
+
+        Example:
+            ```python
+            def take(tx, order, wanted):
+                qty = tx.prepare("SELECT qty FROM orders WHERE id = ?").bind(order).first("qty")
+                if qty < wanted:
+                    raise ValueError(f"only {qty} left")
+                tx.execute("UPDATE orders SET qty = ? WHERE id = ?", (qty - wanted, order))
+                return qty - wanted
+
+
+            assert db.call(take, 1, 2) == 1
+            ```
+        """
+        call = FunctionCall(function, args)
+        return call.result(self._wait(partial(call.send, self._asker), timeout))
+
+
+class Session(DatabaseOrSession):
     """A sequence of queries with sequential consistency, created by `Database.with_session`.
 
     Reads run on the nearest replica, and writes run on the primary. Each query sees everything that the session has

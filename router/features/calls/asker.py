@@ -9,10 +9,10 @@ from raylite.actors.features.calls.protocol import Invoke, Step
 from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
-from raylite.router.client.sessions import TransactionAsker
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked
 from raylite.router.execution.session_order import recalled
+from raylite.router.execution.transactions import TransactionAsker
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 

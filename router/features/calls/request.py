@@ -15,11 +15,11 @@ from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
 from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned, label
 from raylite.policies.query import Answer, Mode, Statement, from_failure
-from raylite.router.execution.after_commit import denial_in
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.session_order import SessionAsker
+from raylite.router.execution.transactions import denial_in
 from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
 from raylite.router.features.calls.pickling import PLAIN_TYPES, dump_request
 from raylite.router.query.ports import Reply

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raylite.policies.features.feed import folded
-from raylite.router.features.feed.api import Change
+from raylite.router.features.feed.reader import Change
 
 NOW: Final = "now"
 """Stands for the cursor at the end of the feed, in the HTTP API and on the command line."""

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, Self, cast
 
 import msgspec
 
+from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.features.feed import (
@@ -20,9 +21,9 @@ from raylite.policies.features.feed import (
     folded,
 )
 from raylite.policies.query import Statement, Value
-from raylite.router.client.statements import AsyncStatement
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.cursors import AsyncRowStream, Batch
+from raylite.router.execution.background import run_read_only
+from raylite.router.execution.cursors import AsyncRowStream, Batch, open_stream
 from raylite.router.execution.json_encoding import NotJson
 from raylite.router.execution.results import Row
 from raylite.router.features.feed.reader import Fields, ask_feed, no_feed
@@ -115,6 +116,47 @@ class AsyncSnapshot(NotJson):
         await self._stream.close()
 
 
+class Snapshot(NotJson):
+    """The rows of some tables at one point of the change feed, created by `Database.snapshot`.
+
+    Iteration yields pairs of a table's name and a row as a dict, one table after the other. The rows arrive in
+    batches, so the tables can be of any size. As a context manager, the snapshot is closed at the end of the block.
+
+    Attributes:
+        cursor: Pass this text to `changes` to get exactly the changes that the snapshot does not contain.
+        tables: The definition of each table by name, as a dict with `name`, `columns`, `types`, `primary_key` and
+            `sql`, which is the CREATE TABLE statement.
+    """
+
+    def __init__(self, inner: AsyncSnapshot, seconds: float) -> None:
+        self._inner, self._seconds = inner, seconds + limits.THREAD_GRACE_SECONDS
+        self.cursor: str = inner.cursor
+        self.tables: dict[str, Fields] = inner.tables
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> tuple[str, Row]:
+        if (row := self._inner.take()) is None:
+            run_read_only(self._inner.fill(), self._seconds)
+            if (row := self._inner.take()) is None:
+                raise StopIteration
+        return row
+
+    def close(self) -> None:
+        """Discard the unread rows, and free them on the server."""
+        run_read_only(self._inner.close(), self._seconds)
+
+
 async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
     """Start reading these tables, or all tables of the feed. Start again if their schema changes meanwhile."""
     state = await read_state(asker, seconds)
@@ -124,7 +166,7 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
         tables = _chosen(state.settings, names)
         select = Statement(_SNAPSHOT, is_own=True, tables=tuple(one.name for one in tables))
         try:
-            stream = await AsyncStatement(asker, select).stream(timeout=seconds)
+            stream = await open_stream(asker, select, seconds)
         except StatementError:
             state = await read_state(asker, seconds)
             if state is not None and _chosen(state.settings, names) == tables:

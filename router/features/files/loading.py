@@ -9,15 +9,17 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raylite.actors.platform.stop import Stop
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
 from raylite.policies.features.transfer import Imported, Kind
-from raylite.policies.query import OwnSql
-from raylite.policies.session import FIRST_PRIMARY
-from raylite.router.execution.parameters import seconds_of
+from raylite.policies.query import Mode, OwnSql
+from raylite.policies.session import FIRST_PRIMARY, begin
+from raylite.router.execution.askers import PrimaryAsker, select
+from raylite.router.execution.cursors import open_stream
+from raylite.router.execution.parameters import checked, seconds_of
+from raylite.router.execution.session_order import session_of
 from raylite.router.features.files.tables.batches import Encoder
 from raylite.router.features.files.tables.formats import Format, require_extra
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
@@ -29,12 +31,9 @@ from raylite.router.features.files.transfer.dump import quoted
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.moving import Exported, Step, Watch, on_thread
 
-if TYPE_CHECKING:
-    from raylite.router.client.database import AsyncDatabase
-
 
 async def load(
-    database: AsyncDatabase,
+    asker: PrimaryAsker,
     table: str,
     source: object,
     options: ReadOptions,
@@ -43,28 +42,28 @@ async def load(
 ) -> Loaded:
     """Convert the whole source on this machine, and then have the primary insert it. See `Database.load`."""
     require_extra("loading a table")
-    stop = _deadline(database, timeout)
-    target = await describe(database, table, stop.seconds_left)
+    stop = _deadline(asker, timeout)
+    target = await describe(asker, table, stop.seconds_left)
     encoder, report = Encoder(target, options), partial(_report, stop, progress)
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         upload = Path(folder) / "rows"
         notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
         columns = encoder.column_types()
-        imported = await _apply(database, upload, TableLoad(table, columns), stop, progress)
+        imported = await _apply(asker, upload, TableLoad(table, columns), stop, progress)
     return loaded(target, columns, encoder.rows, notes, imported)
 
 
-async def load_staged(database: AsyncDatabase, staged: TableLoad, timeout: float | None) -> Imported:
+async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> Imported:
     """Move the rows of a staging table to their table. Repeating the call changes nothing."""
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-        return await _apply(database, Path(folder) / "rows", staged, _deadline(database, timeout), None)
+        return await _apply(asker, Path(folder) / "rows", staged, _deadline(asker, timeout), None)
 
 
-async def describe(database: AsyncDatabase, table: str, seconds: float) -> Target:
+async def describe(asker: PrimaryAsker, table: str, seconds: float) -> Target:
     """Look up the columns of a table, which need not exist."""
     check_table_name(table)
-    timeout = min(max(seconds, 0.001), database.seconds)
-    return Target(table, await database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw(timeout=timeout))
+    timeout = min(max(seconds, 0.001), asker.seconds)
+    return Target(table, await select(asker, COLUMNS_SQL, (table,), timeout))
 
 
 def loaded(
@@ -79,7 +78,7 @@ def loaded(
 
 
 async def export_table(
-    database: AsyncDatabase,
+    asker: PrimaryAsker,
     path: Path,
     tables: Sequence[str],
     table_format: Format,
@@ -95,14 +94,14 @@ async def export_table(
         )
     if table_format is Format.PARQUET:
         require_extra("writing Parquet")
-    stop = _deadline(database, timeout)
-    target = await describe(database, tables[0], stop.seconds_left)
+    stop = _deadline(asker, timeout)
+    target = await describe(asker, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table!r} to export")
-    session = database.with_session(FIRST_PRIMARY)
-    select = session.prepare(OwnSql(f"SELECT * FROM {quoted(target.table)}"))
+    session = session_of(asker, begin(FIRST_PRIMARY))
+    statement = checked(Mode.RUN, OwnSql(f"SELECT * FROM {quoted(target.table)}"))
     with Output(path, table_format, stop) as output:
-        async with await select.stream(timeout=max(stop.seconds_left, 0.001)) as rows:
+        async with await open_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
             await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
                 size = await on_thread(partial(output.write, batch), stop)
@@ -137,15 +136,15 @@ def _convert(
 
 
 async def _apply(
-    database: AsyncDatabase, upload: Path, trailer: TableLoad, stop: Stop, progress: Watch | None
+    asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: Watch | None
 ) -> Imported:
     await on_thread(partial(write_trailer, upload, trailer), stop)
-    importer = Importer(database._router, database.asker.database_id, stop, progress or (lambda step: None))
+    importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
     return await importer.send(upload, Kind.ROWS)
 
 
-def _deadline(database: AsyncDatabase, timeout: float | None) -> Stop:
-    config = database.asker.config
+def _deadline(asker: PrimaryAsker, timeout: float | None) -> Stop:
+    config = asker.config
     return Stop(seconds_of(timeout, config.max_query_seconds, config))
 
 

@@ -26,7 +26,7 @@ from raylite.router.execution.background import background
 from raylite.router.execution.json_encoding import NotJson, encodes_as_object
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked, Result, results_of
-from raylite.router.execution.session_order import SessionAsker
+from raylite.router.execution.session_order import SessionAsker, session_of
 from raylite.router.query.watch import poll
 
 _SESSION_FUNCTION: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
@@ -127,7 +127,7 @@ class _LiveQuery(NotJson):
     def __init__(
         self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
-        session = _session_of(asker)
+        session = _watching_session(asker)
         self._poller = ResultPoller(session, statement, seconds_of(seconds, session.seconds, asker.config))
         self._sql, self._idle_seconds = statement.sql, _checked_idle(idle_seconds)
         self._waiting: asyncio.Task[Asked | None] | None = None
@@ -226,11 +226,11 @@ class AsyncLiveQuery(_LiveQuery):
         self._close()
 
 
-def _session_of(asker: Asker) -> SessionAsker:
+def _watching_session(asker: Asker) -> SessionAsker:
     if isinstance(asker, SessionAsker):
         return asker
     if isinstance(asker, PrimaryAsker) and not asker.is_past:
-        return SessionAsker(asker.router, asker.database_id, asker.seconds, PRIMARY_ONLY)
+        return session_of(asker, PRIMARY_ONLY)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",
         "Prepare the statement on a database or a session.",

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -36,14 +36,14 @@ from raylite.policies.features.vectors import (
     is_vector_sql,
     needs_training,
 )
-from raylite.policies.query import OwnSql, Value
+from raylite.policies.query import Mode, Value
+from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quoted
-from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.askers import PrimaryAsker, select
+from raylite.router.execution.parameters import bound, checked, seconds_of
+from raylite.router.execution.session_order import session_of
 from raylite.router.features.files.transfer.moving import on_thread
 from raylite.router.features.vectors.search import check_metric, check_names
-
-if TYPE_CHECKING:
-    from raylite.router.client.database import AsyncDatabase
 
 _POLL: Final = Backoff(0.005, 0.25)
 _LEAST_SECONDS: Final = 0.001
@@ -54,14 +54,14 @@ _TABLE: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT L
     FROM pragma_table_list(?1) AS t"""
 
 
-async def list_indexes(database: AsyncDatabase, timeout: float | None) -> list[VectorIndex]:
+async def list_indexes(asker: PrimaryAsker, timeout: float | None) -> list[VectorIndex]:
     """See `Database.vector_indexes`."""
-    [(listed,)] = (await database.execute(OwnSql("SELECT raylite_vector_indexes()"), timeout=timeout)).rows
+    [(listed,)] = await select(asker, "SELECT raylite_vector_indexes()", (), timeout)
     return msgspec.json.decode(str(listed), type=list[VectorIndex])
 
 
 async def create_index(
-    database: AsyncDatabase,
+    asker: PrimaryAsker,
     table: str,
     column: str,
     dimensions: int | None,
@@ -75,7 +75,7 @@ async def create_index(
     check_table(table)
     if vec1.PATH is None:
         raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
-    work = _Work(database, table, column, timeout)
+    work = _Work(asker, table, column, timeout)
     await work.check_column()
     existing = await work.settled()
     if dimensions is None:
@@ -98,10 +98,10 @@ async def create_index(
     return created
 
 
-async def drop_index(database: AsyncDatabase, table: str, column: str, timeout: float | None) -> bool:
+async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
     """See `Database.drop_vector_index`."""
     check_names(table, column)
-    work = _Work(database, table, column, timeout)
+    work = _Work(asker, table, column, timeout)
     if await work.index() is None:
         return False
     await work.submit(IndexRequest(table, column))
@@ -121,11 +121,11 @@ def _check_dimensions(dimensions: object) -> None:
 class _Work:
     """The queries about one column, under one deadline. The scans run on the nearest replica."""
 
-    def __init__(self, database: AsyncDatabase, table: str, column: str, timeout: float | None) -> None:
-        config = database.asker.config
+    def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
+        config = asker.config
         self._timeout = seconds_of(timeout, config.max_query_seconds, config)
         self._stop = Stop(self._timeout)
-        self._database, self._session = database, database.with_session("first-primary")
+        self._primary, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
         self._table, self._column = table, column
         self._value = f"t.{quoted(column)}"
         self._from = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
@@ -194,15 +194,13 @@ class _Work:
     async def submit(self, request: IndexRequest) -> VectorIndex | None:
         """Store a request, wait until the primary has carried it out, and return the column's index."""
         values = msgspec.structs.astuple(request)
-        insert = self._database.prepare(
-            f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})"
-        )
-        await self._database.batch([CREATE_REQUESTS, insert.bind(*values)], timeout=self._seconds())
+        insert = bound(f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values)
+        await self._primary.ask(Mode.BATCH, (checked(Mode.RUN, CREATE_REQUESTS), insert), self._seconds())
         try:
             return await self.settled()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
-            raise OutcomeUnknown(self._database.name, reason) from error
+            raise OutcomeUnknown(self._primary.router.name, reason) from error
 
     async def settled(self) -> VectorIndex | None:
         """Wait until the column's index is not being built, and return it."""
@@ -216,11 +214,11 @@ class _Work:
     async def index(self) -> VectorIndex | None:
         """Return the column's index."""
         key = column_key(IndexRequest(self._table, self._column))
-        found = await list_indexes(self._database, self._seconds())
+        found = await list_indexes(self._primary, self._seconds())
         return next((one for one in found if column_key(one) == key), None)
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
-        return (await self._session.execute(OwnSql(sql), params, timeout=self._seconds())).rows
+        return await select(self._session, sql, params, self._seconds())
 
     def _seconds(self) -> float:
         self._check()

@@ -31,6 +31,7 @@ from raylite.policies.system import Settings
 from raylite.router.client import sync
 from raylite.router.client.process import process
 from raylite.router.client.sync import Database
+from raylite.router.execution import background as background_module
 from raylite.router.execution.background import Background
 
 SOON = 10.0
@@ -41,7 +42,7 @@ SOON = 10.0
 def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[Background]:
     """A background loop for this test alone, which must leave nothing running."""
     own = Background()
-    for module in (sync, sync.base, sync.database, sync.transaction):
+    for module in (sync, sync.base, sync.database, sync.transaction, background_module):
         monkeypatch.setattr(module, "background", own)
     yield own
     if own.running is not None:

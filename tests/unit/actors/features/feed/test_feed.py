@@ -39,8 +39,9 @@ from raylite.policies.features.transfer import Kind
 from raylite.policies.features.vectors import CREATE_REQUESTS
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
 from raylite.router.execution.results import Asked
-from raylite.router.features.feed.api import AsyncChanges, feed_info
+from raylite.router.features.feed.settings import feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
+from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.files.tables.upload import write_trailer
 
 SECONDS = 60.0

@@ -1,6 +1,4 @@
-"""The change feed's methods of `AsyncDatabase` and `AsyncSession`."""
-
-# ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
+"""Reads and changes the settings of a change feed."""
 
 from __future__ import annotations
 
@@ -13,15 +11,10 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.feed import ALTER_FEED, Alteration, Settings
 from raylite.policies.query import Mode, Statement
-from raylite.router.client.statements import AsyncQueries
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.conversion import type_name
-from raylite.router.features.feed.reader import Change
-from raylite.router.features.feed.snapshot import AsyncSnapshot, read_state, take_snapshot
-from raylite.router.features.feed.streams import AsyncChanges
+from raylite.router.features.feed.snapshot import read_state
 from raylite.router.query.write import WritePermit
-
-__all__ = ["AsyncChanges", "AsyncFeed", "AsyncFeedReads", "Change", "FeedInfo", "feed_info"]
 
 
 class FeedInfo(msgspec.Struct, frozen=True):
@@ -42,51 +35,6 @@ class FeedInfo(msgspec.Struct, frozen=True):
     keep_bytes: int
     size_bytes: int
     cursor: str | None
-
-
-class AsyncFeedReads(AsyncQueries):
-    """The methods that read the change feed from asyncio code."""
-
-    def changes(
-        self,
-        after: str | None = None,
-        *,
-        follow: bool = True,
-        idle_timeout: float | None = None,
-        timeout: float | None = None,
-    ) -> AsyncChanges:
-        """Return an iterator over the committed changes, for use with `async for`. See `Database.changes`."""
-        return AsyncChanges(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=timeout)
-
-    async def snapshot(self, *tables: str, timeout: float | None = None) -> AsyncSnapshot:
-        """Read the feed's tables, together with the cursor of that state. See `Database.snapshot`."""
-        return await take_snapshot(self._asker, table_names(tables), timeout)
-
-    async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
-        """Return the change feed's tables, limits, size and current end. See `Database.change_feed`."""
-        return await feed_info(self._asker, timeout)
-
-
-class AsyncFeed(AsyncFeedReads):
-    """The methods that read and configure the change feed from asyncio code."""
-
-    async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
-        """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
-        await alter_feed(self._asker, Alteration(enable=table_names((table, *tables))), timeout)
-
-    async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
-        """Stop recording the changes of some tables. See `Database.disable_changes`."""
-        await alter_feed(self._asker, Alteration(disable=table_names((table, *tables))), timeout)
-
-    async def set_change_retention(
-        self,
-        *,
-        keep_seconds: float | None = None,
-        keep_bytes: int | None = None,
-        timeout: float | None = None,
-    ) -> None:
-        """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
-        await alter_feed(self._asker, retention(keep_seconds, keep_bytes), timeout)
 
 
 async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:

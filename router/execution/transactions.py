@@ -1,0 +1,217 @@
+"""Runs the queries of an interactive transaction.
+
+A transaction runs on the primary, where other writes wait until it ends. COMMIT is an ordinary write: if its response
+is lost, it is sent again with the same idempotency key and applied at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NoReturn
+
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.errors import (
+    Error,
+    Invalid,
+    NotAllowed,
+    OutcomeUnknown,
+    ParameterError,
+    PartlyApplied,
+    TransactionLost,
+    Unreachable,
+)
+from raylite.policies.query import Mode, Query, Statement
+from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.results import Asked, asked_of
+from raylite.router.execution.session_order import SessionAsker, recalled
+from raylite.router.query.write import WritePermit
+
+_NAME_BYTES: Final = 16
+
+
+class TransactionAsker:
+    """Runs the queries of one interactive transaction on the primary, one at a time and in order.
+
+    The first query begins the transaction. The session sees every state that the transaction sees.
+
+    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_commits` is
+    true once COMMIT was sent. `_callers` counts the tasks that hold or await `_lock`. `_has_applied` tells whether
+    COMMIT has applied any write, and is None while that is unknown.
+    """
+
+    _has_applied: bool | None = False
+
+    def __init__(self, session: SessionAsker) -> None:
+        self.router, self._seconds, self._session = session.router, session.seconds, session
+        self.database_id, self.config = session.database_id, session.config
+        self.database_name = session.router.name
+        self._name, self._steps = machine.here.token(_NAME_BYTES), 0
+        self._lock, self._callers = asyncio.Lock(), 0
+        self._lost: Error | None = None
+        self._interrupted = TransactionLost(self.router.name, "the client interrupted a running statement")
+        self.is_over = self._commits = False
+
+    def __reduce__(self) -> NoReturn:
+        raise NotAllowed(
+            "pickling a transaction or one of its statements",
+            "A transaction cannot leave its process. Commit it, and pass the database or session instead.",
+        )
+
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+        """Return None, because a transaction's reads run on the writer's connection."""
+        return None
+
+    async def ask(
+        self,
+        mode: Mode,
+        statements: tuple[Statement, ...],
+        seconds: float | None,
+        permit: WritePermit | None = None,
+    ) -> Asked:
+        """Run a query in the transaction. See `Asker.ask`.
+
+        After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
+        transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
+        Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
+        """
+        left = seconds_of(seconds, self._seconds, self.config)
+        self._callers += 1
+        try:
+            if self._callers == 1:  # the lock is free, so the usual case needs no timer
+                await self._lock.acquire()
+            else:
+                left = await self._wait_for_lock(left)
+            try:
+                if self._session.doubts and not (self._steps or self.is_over or self._lost):
+                    left = await self._session.settle(left)
+                return await self._ask(mode, statements, left)
+            finally:
+                self._lock.release()
+        finally:
+            self._callers -= 1
+
+    async def _wait_for_lock(self, seconds: float) -> float:
+        """Wait for the transaction's earlier queries, and return the seconds that remain."""
+        deadline = boottime() + seconds
+        try:
+            async with asyncio.timeout(seconds):
+                await self._lock.acquire()
+        except TimeoutError:
+            raise Unreachable(
+                f"database {self.router.name!r}",
+                "the query timed out waiting for an earlier query in the same transaction",
+                "Wait for the earlier query to finish, then try again.",
+            ) from None
+        return max(0.001, deadline - boottime())
+
+    def abort(self, reason: str) -> None:
+        """Roll back, so that later queries and the commit raise `TransactionLost`."""
+        if not self.is_over and not self._commits:
+            self._leave()
+            self._lost = TransactionLost(self.router.name, reason)
+
+    async def commit(self, seconds: float | None) -> None:
+        """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
+        if self.is_over and self._has_applied is None:
+            raise OutcomeUnknown(self.database_name, "an earlier commit of this transaction got no response")
+        try:
+            if self._steps or self.is_over or self._lost:
+                await self.ask(Mode.COMMIT, (Statement("COMMIT"),), seconds)
+        finally:
+            if (
+                not self._commits
+            ):  # the transaction was already lost, or the commit timed out before it was sent
+                self._leave()
+            self.is_over = True
+
+    def check_outcome(self, raised: BaseException | None) -> None:
+        """Raise another error if the one that ends the transaction's block would deny the writes of its commit."""
+        if self._has_applied is False or (denial := denial_in(raised)) is None:
+            return
+        if self._has_applied is None:
+            reason = f"the transaction's commit got no response, and a later call failed: {denial.summary}"
+            raise OutcomeUnknown(self.database_name, reason) from raised
+        kept = "The transaction was committed before this error."
+        raise PartlyApplied(type(denial).__name__, denial.summary, kept) from raised
+
+    def roll_back(self) -> None:
+        """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
+        if not self.is_over:
+            self._leave()
+        self.is_over = True
+
+    def _leave(self) -> None:
+        """Send ROLLBACK if the transaction has begun."""
+        if self._steps:
+            query = self._query(Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CLOSE_SECONDS)
+            reply = self.router.begin(query).reply
+            reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
+
+    def _query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
+        """Build the transaction's next query."""
+        seen, step = self._session.state.text, self._steps
+        self._steps += 1
+        return Query(
+            self.database_id, mode, statements, seen, seconds, primary=True, transaction=self._name, step=step,
+            recalls=self._session.recalls,
+        )  # fmt: skip
+
+    async def _ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
+        if self.is_over:
+            raise ParameterError(
+                "a transaction cannot be used after its commit or rollback", "Start a new transaction."
+            )
+        if self._lost is not None:
+            raise self._lost.with_traceback(None)
+        self._lost = self._interrupted  # it stands unless a response arrives
+        self._commits = mode is Mode.COMMIT
+        self._has_applied = None if self._commits else False
+        reply, request = None, None
+        try:
+            request = self.router.begin(self._query(mode, statements, seconds))
+            reply = await request.reply
+            self._session.saw(reply.answer.bookmark)
+            asked = asked_of(reply)
+            self._has_applied = self._commits and asked.answer.wrote
+            if asked.answer.wrote and self._session.recalls:
+                self._session.recalls = recalled(request.query, asked.answer, self._session.recalls)
+        except Invalid:
+            self._lost, self._has_applied = None, False
+            if (
+                reply is None and self._steps == 1
+            ):  # nothing was sent, so the next query begins the transaction
+                self._steps = 0
+            raise
+        except asyncio.CancelledError:
+            if request is not None and self._commits:
+                self._session.lose(request.query)
+            self._leave()
+            if request is not None:
+                await request.abandon()
+            raise
+        except Error as error:
+            if request is not None and error.may_have_applied and mode is Mode.COMMIT:
+                self._session.lose(request.query)
+                self._leave()  # COMMIT may never arrive, and other writes wait while the transaction is open
+                raise
+            is_first, self._has_applied = self._steps == 1, False
+            if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
+                self._leave()
+            if is_first and not error.may_have_applied:  # a retry begins a new transaction
+                self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
+                raise
+            reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
+            self._lost = TransactionLost(self.router.name, reason)
+            # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
+            raise self._lost from (None if isinstance(error, OutcomeUnknown) else error)
+        self._lost = None
+        return asked
+
+
+def denial_in(raised: BaseException | None) -> Error | None:
+    """Return the error that tells its caller that nothing was applied: `raised` itself, or a member of that group."""
+    if isinstance(raised, BaseExceptionGroup):
+        return next((found for one in raised.exceptions if (found := denial_in(one)) is not None), None)
+    return raised if isinstance(raised, Error) and not raised.may_have_applied else None
