@@ -160,7 +160,7 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 background = Background()
 
 
-def run_read_only(work: Coroutine[object, object, T], seconds: float) -> T:
+def run_read_only(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
     """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
     try:
         return background.run(work, seconds)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, NoReturn, Self
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -15,7 +15,7 @@ from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknow
 from raylite.policies.query import Answer, Mode, Rows, Statement, Value
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
-from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked, Meta, results_of
 from raylite.router.query.cursor import BatchFetcher
@@ -115,7 +115,7 @@ class LaterBatches:
             self._loop.call_soon_threadsafe(callback)
 
 
-class _Stream(NotJson):
+class _Stream:
     """The state that the blocking and the asyncio stream share."""
 
     def __init__(self, router: Router, asked: Asked, seconds: float, loop: asyncio.AbstractEventLoop) -> None:
@@ -151,7 +151,7 @@ class _Stream(NotJson):
             self._later.note_use()
 
 
-class RowStream(_Stream):
+class RowStream(_Stream, BlockingIterator):
     """An iterator over the batches of one result, created by `Statement.stream`.
 
     Each batch is a non-empty list of tuples. All batches come from one snapshot of the database. As a context manager,
@@ -161,15 +161,6 @@ class RowStream(_Stream):
         columns: The names of the columns, in order. A name can occur more than once.
         meta: Metadata about the statement's execution, as of the first batch.
     """
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __iter__(self) -> Self:
-        return self
 
     def __next__(self) -> Batch:
         if first := self._take_first():
@@ -190,22 +181,13 @@ class RowStream(_Stream):
             self._later.close()
 
 
-class AsyncRowStream(_Stream):
+class AsyncRowStream(_Stream, AsyncioIterator):
     """The asyncio version of `RowStream`, for use with `async for` and `async with`.
 
     Attributes:
         columns: The names of the columns, in order. A name can occur more than once.
         meta: Metadata about the statement's execution, as of the first batch.
     """
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         if first := self._take_first():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Final, NamedTuple, Self, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 
@@ -24,7 +24,7 @@ from raylite.policies.query import Statement, Value
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import run_read_only
 from raylite.router.execution.cursors import AsyncRowStream, Batch, open_stream
-from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
 from raylite.router.features.feed.reader import Fields, ask_feed, no_feed
 
@@ -58,7 +58,7 @@ def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
     return FeedState(msgspec.json.decode(settings, type=Settings), str(cursor), size)
 
 
-class AsyncSnapshot(NotJson):
+class AsyncSnapshot(AsyncioIterator):
     """The asyncio version of `Snapshot`, for use with `async for` and `async with`.
 
     Attributes:
@@ -74,15 +74,6 @@ class AsyncSnapshot(NotJson):
 
     def __repr__(self) -> str:
         return f"<snapshot of {', '.join(self.tables) or 'no tables'} at {self.cursor}>"
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> tuple[str, Row]:
         await self.fill()
@@ -116,7 +107,7 @@ class AsyncSnapshot(NotJson):
         await self._stream.close()
 
 
-class Snapshot(NotJson):
+class Snapshot(BlockingIterator):
     """The rows of some tables at one point of the change feed, created by `Database.snapshot`.
 
     Iteration yields pairs of a table's name and a row as a dict, one table after the other. The rows arrive in
@@ -135,15 +126,6 @@ class Snapshot(NotJson):
 
     def __repr__(self) -> str:
         return repr(self._inner)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __iter__(self) -> Self:
-        return self
 
     def __next__(self) -> tuple[str, Row]:
         if (row := self._inner.take()) is None:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import math
 from collections import deque
-from typing import NoReturn, Self
+from functools import partial
+from typing import NoReturn
 
-from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, Unreachable
+from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.background import background
-from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.background import run_read_only
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.features.feed.reader import Change, FeedReader
 
 
-class _Changes(NotJson):
+class _Changes:
     """The state that the blocking and the asyncio iterator share. See `Database.changes` for the arguments."""
 
     def __init__(
@@ -36,12 +35,14 @@ class _Changes(NotJson):
         self._database = asker.router.name
         self._idle_seconds = math.inf if idle_timeout is None else idle_timeout
         self._unread: deque[Change] = deque()
-        self._waiting: asyncio.Task[None] | None = None
-        self._is_closed = False
+        self._waiter = SingleWaiter(
+            "another thread or task is already waiting for this iterator's next change",
+            "Call `changes()` once for each consumer.",
+        )
         self.cursor = after
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._is_closed else ''}change feed of {self._database}>"
+        return f"<{'closed ' if self._waiter.is_closed else ''}change feed of {self._database}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -56,41 +57,20 @@ class _Changes(NotJson):
 
     async def _fill(self, seconds: float) -> None:
         """Wait for unread changes, for at most `seconds` and until `close`."""
-        if self._unread or self._is_closed:
-            return
-        if self._waiting is not None:
-            raise ParameterError(
-                "another thread or task is already waiting for this iterator's next change",
-                "Call `changes()` once for each consumer.",
-            )
-        waiting = self._waiting = asyncio.create_task(self._read(seconds))
-        try:
-            await asyncio.wait([waiting])
-        finally:
-            self._waiting = None
-            waiting.cancel()
-            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        if not self._is_closed:
-            waiting.result()
+        if not self._unread:
+            await self._waiter.wait(partial(self._read, seconds))
 
     async def _read(self, seconds: float) -> None:
-        if not self._is_closed:  # a `close` on another thread may have missed this task
-            self._unread += await self._reader.read(seconds)
-
-    def _close(self) -> None:
-        self._is_closed = True
-        if (waiting := self._waiting) is not None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                waiting.get_loop().call_soon_threadsafe(waiting.cancel)
+        self._unread += await self._reader.read(seconds)
 
     def _take(self) -> Change | None:
-        if self._is_closed or not self._unread:
+        if self._waiter.is_closed or not self._unread:
             return None
         self.cursor = self._unread[0].cursor
         return self._unread.popleft()
 
 
-class Changes(_Changes):
+class Changes(_Changes, BlockingIterator):
     """An iterator over `Change` objects, created by `Database.changes`. Use it from one thread at a time.
 
     After an error or an `idle_timeout`, another loop over the same iterator continues where the last one stopped. The
@@ -100,45 +80,24 @@ class Changes(_Changes):
         cursor: The cursor of the last change that the iterator returned. Before the first, it is `after`.
     """
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __iter__(self) -> Self:
-        return self
-
     def __next__(self) -> Change:
-        if not (self._unread or self._is_closed):
-            try:
-                background.run(self._fill(self._idle_seconds))
-            except OutcomeUnknown as error:  # raylite was shut down
-                raise Unreachable(error.database, error.reason) from None
+        if not (self._unread or self._waiter.is_closed):
+            run_read_only(self._fill(self._idle_seconds))
         if (change := self._take()) is None:
             raise StopIteration
         return change
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next change. Safe to repeat."""
-        self._close()
+        self._waiter.close()
 
 
-class AsyncChanges(_Changes):
+class AsyncChanges(_Changes, AsyncioIterator):
     """The asyncio version of `Changes`, for use with `async for`. Cancelling a wait loses no change.
 
     Attributes:
         cursor: The cursor of the last change that the iterator returned. Before the first, it is `after`.
     """
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Change:
         await self._fill(self._idle_seconds)
@@ -157,4 +116,4 @@ class AsyncChanges(_Changes):
 
     async def close(self) -> None:
         """End the iteration. See `Changes.close`."""
-        self._close()
+        self._waiter.close()

@@ -6,24 +6,24 @@ an abandoned iterator leaves nothing behind.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import math
 import re
 from collections.abc import Callable
-from typing import Final, NoReturn, Self
+from functools import partial
+from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, OutcomeUnknown, ParameterError, Unreachable
+from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.watch import digest_of
 from raylite.policies.query import Statement, Watch
 from raylite.policies.session import PRIMARY_ONLY
 from raylite.router.execution.askers import Asker, PrimaryAsker
-from raylite.router.execution.background import background
-from raylite.router.execution.json_encoding import NotJson, encodes_as_object
+from raylite.router.execution.background import run_read_only
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
+from raylite.router.execution.json_encoding import encodes_as_object
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import Asked, Result, results_of
 from raylite.router.execution.session_order import SessionAsker, session_of
@@ -121,7 +121,7 @@ class ResultPoller:
         return answer.bookmark
 
 
-class _LiveQuery(NotJson):
+class _LiveQuery:
     """The state that the blocking and the asyncio iterator share."""
 
     def __init__(
@@ -130,11 +130,13 @@ class _LiveQuery(NotJson):
         session = _watching_session(asker)
         self._poller = ResultPoller(session, statement, seconds_of(seconds, session.seconds, asker.config))
         self._sql, self._idle_seconds = statement.sql, _checked_idle(idle_seconds)
-        self._waiting: asyncio.Task[Asked | None] | None = None
-        self._is_closed = False
+        self._waiter = SingleWaiter(
+            "another thread or task is already waiting for this live query",
+            "Call `watch()` once for each consumer.",
+        )
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._is_closed else ''}live query {self._sql[:60]!r}>"
+        return f"<{'closed ' if self._waiter.is_closed else ''}live query {self._sql[:60]!r}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -143,22 +145,7 @@ class _LiveQuery(NotJson):
 
     async def _wait(self) -> Asked | None:
         """Return the next result, or None if the loop is over."""
-        if self._is_closed:
-            return None
-        if self._waiting is not None:
-            raise ParameterError(
-                "another thread or task is already waiting for this live query",
-                "Call `watch()` once for each consumer.",
-            )
-        waiting = self._waiting = asyncio.create_task(self._poller.wait(self._idle_seconds))
-        try:
-            if not self._is_closed:  # another thread's `close` may have missed the task
-                await asyncio.wait([waiting])
-        finally:
-            waiting.cancel()
-            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
-            self._waiting = None
-        return None if self._is_closed else waiting.result()
+        return await self._waiter.wait(partial(self._poller.wait, self._idle_seconds))
 
     def _accept(self, asked: Asked | None) -> LiveResult | None:
         if asked is None:
@@ -166,14 +153,8 @@ class _LiveQuery(NotJson):
         result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
         return _live_result(result, self._poller.accept(asked))
 
-    def _close(self) -> None:
-        self._is_closed = True
-        if (waiting := self._waiting) is not None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                waiting.get_loop().call_soon_threadsafe(waiting.cancel)
 
-
-class LiveQuery(_LiveQuery):
+class LiveQuery(_LiveQuery, BlockingIterator):
     """An iterator over the changing results of a statement, created by `Statement.watch`.
 
     Each item is a `LiveResult`. After an error, an interrupt or an `idle_timeout`, another loop continues where the
@@ -181,40 +162,18 @@ class LiveQuery(_LiveQuery):
     may iterate.
     """
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __iter__(self) -> Self:
-        return self
-
     def __next__(self) -> LiveResult:
-        try:
-            result = self._accept(background.run(self._wait()))
-        except OutcomeUnknown as error:  # the background loop has ended, but a live query writes nothing
-            raise Unreachable(error.database, error.reason) from None
-        if result is None:
+        if (result := self._accept(run_read_only(self._wait()))) is None:
             raise StopIteration
         return result
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next result. Safe to repeat."""
-        self._close()
+        self._waiter.close()
 
 
-class AsyncLiveQuery(_LiveQuery):
+class AsyncLiveQuery(_LiveQuery, AsyncioIterator):
     """The asyncio version of `LiveQuery`, for use with `async for` and `async with`."""
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> LiveResult:
         if (result := self._accept(await self._wait())) is None:
@@ -223,7 +182,7 @@ class AsyncLiveQuery(_LiveQuery):
 
     async def close(self) -> None:
         """End the iteration, even if another task is waiting for the next result. Safe to repeat."""
-        self._close()
+        self._waiter.close()
 
 
 def _watching_session(asker: Asker) -> SessionAsker:
